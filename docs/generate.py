@@ -21,6 +21,7 @@ from kvstore import sizing
 from kvstore.cli.main import app
 from kvstore.conductor.figures import Figures
 from kvstore.daemon import metrics
+from kvstore.daemon.health import problem
 from kvstore.demand import CAUSES, UNREAD_CAUSES, CurvePoint, LiveCurve, NamespaceDemand, demand_of
 from kvstore.spec import PartLayout
 from kvstore.store import Watched
@@ -100,6 +101,7 @@ def all_metrics() -> Iterator[str]:
             *_common("master"),
             metrics.refusal_figure(0, 0),
             *metrics.standing_figures(0, True, True),
+            *metrics.health_figures([problem("no_nodes")], [{"address": "", "unreachable": 0}], 0),
             *metrics.tenant_figures({"namespaces": [tenant], "tenants": [tenant]}),
             *metrics.demand_figures(demand),
             *metrics.tenant_demand_figures(demand, [defaultdict(int, tenant)]),

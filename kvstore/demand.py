@@ -14,7 +14,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from kvstore import _core
-from kvstore.spec import OWN_NAMESPACES, BlockSpec
+from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
+from kvstore.text import listed
 
 # Each completes the sentence "The block ...".
 CAUSES: Final = {
@@ -40,6 +41,11 @@ UNREAD_CAUSES: Final = {
 }
 SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
+SOURCES: Final = {  # Each completes "The tokens were ...".
+    "store": "loaded from the store",
+    "engine": "in the engines' own caches",
+    "computed": "computed",
+}
 CURVE_ERROR_MAX: Final = 0.04
 ID_SHOWN: Final = 12
 _ENDED: Final = b"ended"  # The core gives the sums of ended namespaces this id.
@@ -94,9 +100,30 @@ class Explanation:
 
 
 @dataclass(frozen=True, slots=True)
+class Recent:
+    """The prompts of the last `period_s`, which is at most five minutes.
+
+    prompt_tokens: by their key in `SOURCES`, as the engines have reported them.
+    unsplit_tokens, unsplit_hit_tokens: what was looked up and found by clients that do not report
+        an engine's own hits.
+    """
+
+    period_s: float = 0.0
+    prompt_tokens: Mapping[str, int] = field(default_factory=dict)
+    unsplit_tokens: int = 0
+    unsplit_hit_tokens: int = 0
+
+    @property
+    def shares(self) -> dict[str, float]:
+        """Of each source; empty if no engine has reported a prompt."""
+        tokens = sum(self.prompt_tokens.values())
+        return {name: self.prompt_tokens[name] / tokens for name in SOURCES if tokens}
+
+
+@dataclass(frozen=True, slots=True)
 class NamespaceDemand:
     """The tokens that one namespace's matches have found, by tier, and missed, by cause.
-    `unread_tokens` is as in `Demand`.
+    `unread_tokens`, `prompt_tokens` and `recent` are as in `Demand`.
     """
 
     id: str
@@ -108,6 +135,8 @@ class NamespaceDemand:
     missed_tokens: Mapping[str, int]
     unread_tokens: Mapping[str, int] = field(default_factory=dict)
     facts: Mapping[str, str] = field(default_factory=dict)  # digests of its engines' settings
+    prompt_tokens: Mapping[str, int] = field(default_factory=dict)
+    recent: Recent = field(default_factory=Recent, compare=False)
 
     @property
     def tokens(self) -> int:
@@ -214,6 +243,22 @@ class Demand:
         """All tokens that were looked up."""
         return sum(each.tokens for each in self.counted)
 
+    @property
+    def prompt_tokens(self) -> dict[str, int]:
+        """The prompt tokens that engines have reported, by "store", "engine" and "computed"."""
+        return _by_source([each.prompt_tokens for each in self.counted])
+
+    @property
+    def recent(self) -> Recent:
+        """The same for the last few minutes, with their `shares`. It is empty before 0.5."""
+        parts = [space.recent for space in self.namespaces]
+        return Recent(
+            max((each.period_s for each in parts), default=0.0),
+            _by_source([each.prompt_tokens for each in parts]),
+            sum(each.unsplit_tokens for each in parts),
+            sum(each.unsplit_hit_tokens for each in parts),
+        )
+
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
         """Pairs of namespaces that one tenant matches in under one model name, and that share
         nothing. The first of each pair is the model's busiest.
@@ -226,8 +271,12 @@ class Demand:
             yield from ((first, other) for other in others)
 
 
+def _by_source(counts: Sequence[Mapping[str, int]]) -> dict[str, int]:
+    return {source: sum(each.get(source, 0) for each in counts) for source in SOURCES}
+
+
 def saved_tokens(spaces: Iterable[NamespaceDemand]) -> int:
-    """The tokens that needed no prefill: those that were found, without the unread ones."""
+    """The tokens that were found, without the unread ones. An engine may have had them too."""
     return sum(sum(of.hit_tokens.values()) - sum(of.unread_tokens.values()) for of in spaces)
 
 
@@ -248,6 +297,25 @@ def period_text(period_s: float) -> str:
     return f"in the last {duration_text(period_s)}" if period_s else "since the start"
 
 
+def unsplit_text(recent: Recent) -> str:
+    """A sentence on the clients that do not report the split; empty if there were none."""
+    if not recent.unsplit_tokens:
+        return ""
+    return (
+        f"{'Other' if recent.shares else 'The'} clients do not report their engines' own hits, so "
+        f"the store added at most {recent.unsplit_hit_tokens / recent.unsplit_tokens:.1%} of the "
+        f"{recent.unsplit_tokens:,} tokens that they looked up {period_text(recent.period_s)}."
+    )
+
+
+def why_no_forecast(period_s: float) -> str:
+    """Empty if traffic of this length bears a forecast: a fifth of the recent period does."""
+    least_s = _core.timing_s("recent_demand") / 5
+    if period_s >= least_s:
+        return ""
+    return f"a forecast needs {least_s:g} s of traffic, and there are {duration_text(period_s)}"
+
+
 def gain_text(demand: Demand) -> str:
     """What twice the memory would add to the hit ratio, as "+4.2 points"; empty without a curve."""
     today, twice = demand.curve.at(1), demand.curve.at(2)
@@ -257,13 +325,20 @@ def gain_text(demand: Demand) -> str:
 
 
 def policy_text(demand: Demand) -> str:
-    """For example "adaptive, +8.1 points over lru"; empty if the server does not say."""
+    """Which blocks are evicted first, and why; empty if the server does not say."""
     policy, gain = demand.policy_in_force, demand.gain_over_lru
+    victims = {
+        "lru": "the least recently used blocks",
+        "2q": "blocks that were never reused",
+        "lfu": "the least often used blocks",
+        "adaptive": "the prompts least likely to return",
+    }
+    text = f"{policy} ({victims[policy]} go first)" if policy in victims else policy
     if gain is None:
-        return policy
+        return text
     if policy == "adaptive":
-        return f"adaptive, {100 * gain:+.1f} points over lru"
-    return f"lru, until adaptive gains for long enough (lately {100 * gain:+.1f} points)"
+        return f"{text}, with {100 * gain:+.1f} points of hit ratio over lru"
+    return f"{text}; it changes to adaptive by itself if that would hit more"
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
@@ -286,7 +361,8 @@ def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
     dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real = curve
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
-    spaces = [(space, read_facts(space[3])) for space in spaces if space[0] not in OWN_NAMESPACES]
+    spaces = [of for of in spaces if of[0] not in OWN_NAMESPACES and of[2] not in OWN_MODELS]
+    spaces = [(space, read_facts(space[3])) for space in spaces]
     facts = dict(about for _, about in spaces if about)
     return Demand(
         tuple(
@@ -312,10 +388,14 @@ def _namespace_of(
     ssd_hits: int,
     missed: list[int],
     unread: list[int],
+    prompts: Sequence[int],
+    recent: tuple[float, Sequence[int], int, int],
 ) -> NamespaceDemand:
     spec = BlockSpec.describe(record)
     told = spec.get("block_tokens", "")  # A client before wire 3 says it only in its record.
     tokens = block_tokens or (int(told) if told.isdecimal() else 1)
+    period_s, recent_prompts, matched, found = recent
+    unsplit = (0, 0) if any(prompts) else (matched * tokens, found * tokens)
     return NamespaceDemand(
         name.hex(),
         tenant.decode(errors="replace"),
@@ -325,7 +405,13 @@ def _namespace_of(
         {"dram": dram_hits * tokens, "ssd": ssd_hits * tokens},
         {cause: count * tokens for cause, count in zip(_core.CAUSES, missed, strict=True)},
         {cause: count * tokens for cause, count in zip(_core.UNREAD_CAUSES, unread, strict=True)},
+        prompt_tokens=_sources_of(*prompts),
+        recent=Recent(period_s, _sources_of(*recent_prompts), *unsplit),
     )
+
+
+def _sources_of(engine: int, loaded: int, computed: int) -> dict[str, int]:
+    return {"store": loaded, "engine": engine, "computed": computed}
 
 
 def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tuple[str, str]]]:
@@ -353,7 +439,6 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
 _FACTS_MODEL: Final = "kvstore facts"
 _RECORD_BYTES_MAX: Final = 4096  # A store keeps no longer record.
 _TEXT_BYTES_MAX: Final = 1 << 20
-_NAMES_SHOWN: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -399,5 +484,4 @@ def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
 def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:
     """The names of the facts that differ; empty unless both namespaces have been described."""
     names = [name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name)]
-    more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
-    return ", ".join(names[:_NAMES_SHOWN]) + more if ours and theirs else ""
+    return listed(names) if ours and theirs else ""

@@ -56,6 +56,10 @@ _ROOT_TAG: Final = b"kvstore.root.v1"
 OWN_NAMESPACE: Final = bytes(32)  # by which a node looks at itself: no record has this digest
 # With that of tools and other nodes, which put nothing either.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
+# The tools put only probes under these names, so no list shows them.
+DOCTOR_MODEL: Final = "kvstore doctor"
+CHECK_MODEL: Final = "kvstore connection check"
+OWN_MODELS: Final = (DOCTOR_MODEL.encode(), CHECK_MODEL.encode())
 _FROM_GEOMETRY: Final = -1
 
 

@@ -1,14 +1,18 @@
-"""Text files as editors, shells and spreadsheets save them: their encodings, and TOML."""
+"""Text files as editors, shells and spreadsheets save them: their encodings, and TOML. It also
+has the bounds on lists that people read."""
 
 from __future__ import annotations
 
 import codecs
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from kvstore.errors import InvalidArgument
 
+NAMES_SHOWN: Final = 5
+ROWS_SHOWN: Final = 32
 _MARKS: Final = (  # UTF-32's mark begins as UTF-16's does
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -55,6 +59,12 @@ def read_toml(path: Path) -> dict[str, Any]:
         ) from None
     except (ValueError, RecursionError) as error:  # an endless number, or endless nesting
         raise InvalidArgument(f"{path} is no TOML: {error}") from None
+
+
+def listed(names: Sequence[str]) -> str:
+    """For example "a, b, c, d, e and 7 more"."""
+    rest = len(names) - NAMES_SHOWN
+    return ", ".join(names[:NAMES_SHOWN]) + (f" and {rest:,} more" if rest > 0 else "")
 
 
 def plain_name(name: str) -> str:

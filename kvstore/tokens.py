@@ -18,6 +18,7 @@ from typing import Final
 from kvstore import _core
 from kvstore.config import bearer, parse_token, show
 from kvstore.errors import InvalidArgument
+from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
 ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
@@ -26,11 +27,10 @@ SAFE_BYTES_MIN: Final = 16
 
 
 def check_tenant(name: object) -> str:
-    """A tenant's name, as a token or a quota may have it. Raises InvalidArgument."""
-    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,127}", name):
-        raise InvalidArgument(
-            f"tenant {show(name)}; use up to 128 letters, digits and _.@-, a letter or digit first"
-        )
+    """Any name that `BlockSpec` takes for a tenant. Raises InvalidArgument."""
+    if not isinstance(name, str) or not name:
+        raise InvalidArgument(f"tenant {show(name)}; give its name, as in BlockSpec(tenant=...)")
+    BlockSpec("any", block_bytes=None, tenant=name)
     return name
 
 
@@ -94,7 +94,9 @@ class Token:
         `generation_of` says how often a tenant's token was revoked, or None if that is not known.
         """
         given = authorization.encode(errors="replace")
-        tenant = _core.tenant_in(given.removeprefix(b"Bearer ")).decode()
+        borne = given.removeprefix(b"Bearer ")
+        in_hex = re.fullmatch(rb"(?:[0-9a-f]{2})+", borne)  # as `bearer` writes other than ASCII
+        tenant = tenant_in(bytes.fromhex(borne.decode()) if in_hex else borne)
         generation = generation_of(tenant) if tenant else 0
         if generation is None:
             return None

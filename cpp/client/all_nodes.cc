@@ -13,6 +13,12 @@ constexpr size_t kInTurnMax = 2;  // So many nodes that answer are called withou
 
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
 
+void report_failure(const Removal& removal, NodeSession& master) {
+  wire::Tally tally;
+  tally.complaints = {{}, removal.blocking(), 1};
+  master.owe_tally(std::move(tally), false);
+}
+
 // The values of the leading keys, up to the first that has gone meanwhile.
 std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) try {
   const auto leases = client.lookup(keys, 0, true);
@@ -172,6 +178,7 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
       case Removal::Step::kDone:
         return removal.applied_at();
       case Removal::Step::kFailed:
+        report_failure(removal, master);
         if (removal.is_not_journaled()) throw NotJournaled(removal.error());
         throw_unavailable(removal.error() + "; " + consequence + removal.remedy());
     }

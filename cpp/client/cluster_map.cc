@@ -256,8 +256,11 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   if (member.client == nullptr) {
     std::string error;
     const auto address = dial_address(member.node.address, member.route, master_->address());
-    if (!address || monotonic_now() > until) return nullptr;
-    if (member.route == wire::Route::kOwnHost && !is_local(member)) return nullptr;
+    if (monotonic_now() > until) return nullptr;
+    if (!address || (member.route == wire::Route::kOwnHost && !is_local(member))) {
+      report_unreachable(member);
+      return nullptr;
+    }
     ClientOptions options = master_->options();
     options.address = *address;
     options.masters.clear();
@@ -272,7 +275,10 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     Failure failure;
     try {
       auto session = NodeSession::connect(options, keeper_, &failure);
-      if (session == nullptr) return nullptr;
+      if (session == nullptr) {
+        report_unreachable(member);
+        return nullptr;
+      }
       member.client = std::make_shared<NodeClient>(std::move(session), copier_);
     } catch (const std::system_error&) {  // The system has no threads left.
       return nullptr;
@@ -281,7 +287,18 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
   NodeSession& session = member.client->session();
   if (master_->hands_over.load()) session.hands_over.store(true);
   session.lru_before_wire.store(master_->by_lru() ? UINT16_MAX : master_->lru_before_wire.load());
-  return session.answers() ? member.client : nullptr;
+  if (session.answers()) return member.client;
+  if (session.cause() != Health::Cause::kNone && !session.late()) report_unreachable(member);
+  return nullptr;
+}
+
+void ClusterMap::report_unreachable(Member& member) {
+  const Nanos now = monotonic_now();
+  if (now < member.complains_at || member.suspect.load()) return;
+  member.complains_at = now + timing.complaint_pause;
+  wire::Tally tally;
+  tally.complaints.unreachable = {member.node.epoch};
+  master_->owe_tally(std::move(tally), false);
 }
 
 std::string ClusterMap::last_error(Member& member) {

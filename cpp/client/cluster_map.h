@@ -41,6 +41,7 @@ class ClusterMap {
     std::atomic<bool> mapped{false};  // Its last call went through shared memory.
     std::mutex mutex;
     std::shared_ptr<NodeClient> client;  // It is guarded by mutex, and null until it is needed.
+    Nanos complains_at = 0;              // It is guarded by mutex.
     uint64_t listed_by =
         0;  // the epoch of the last master that knew it; guarded by the map's mutex
 
@@ -163,6 +164,7 @@ class ClusterMap {
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
   Members unheard(Nanos until);
+  void report_unreachable(Member& member);  // REQUIRES: its mutex is held.
   bool any_has_room(uint64_t bytes) const;
   static wire::Locate question_of(std::span<const BlockKey> keys, bool run, Counted counted);
   std::optional<wire::Located> ask_master(wire::Locate message, const Deadline& wait);

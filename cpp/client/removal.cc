@@ -9,6 +9,7 @@ namespace kvstore {
 void Removal::on_list(MemberList list, Nanos now) {
   list_ = std::move(list);
   asks_master_ = list_.fresh;
+  blocking_.clear();
   if (list_.complete_in > 0) {  // That wait is the master's own, and so is not the call's time.
     if (!std::exchange(waited_for_members_, true))
       deadline_ = later(now + std::min(list_.complete_in, timing.settling), timeout_);
@@ -35,6 +36,7 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
       if (!done && list_.defers) away_.emplace(node.epoch, node.address);
       continue;
     }
+    blocking_.push_back(node.epoch);
     std::string& names = answer.result == Answer::kMayNotLast ? not_journaled : missing;
     names += (names.empty() ? "" : ", ") + node.address;
     // The node may be stopping, or marking its disks as stale, or its successor may be joining.

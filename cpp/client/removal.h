@@ -82,6 +82,9 @@ class Removal {
   const std::string& error() const { return error_; }
   bool is_not_journaled() const { return is_not_journaled_; }  // error() then names the nodes.
   const char* remedy() const { return remedy_; }
+  const std::vector<uint64_t>& blocking() const {
+    return blocking_;
+  }  // the epochs of the nodes to blame
 
  private:
   void finish(Nanos now);
@@ -97,7 +100,7 @@ class Removal {
   std::map<uint64_t, uint64_t> reached_;  // by epoch: the roster that the node knows, or zero
   std::map<uint64_t, std::string> away_;  // by epoch: the address
   std::set<uint64_t> deferred_;
-  std::vector<uint64_t> to_defer_;
+  std::vector<uint64_t> to_defer_, blocking_;
   std::optional<uint64_t> deferred_roster_;
   bool waited_for_members_ = false, asks_master_ = true, is_not_journaled_ = false;
   uint64_t applied_at_ = 0;

@@ -22,6 +22,8 @@ class Tallies {
     std::ranges::move(tally.lookups, std::back_inserter(waiting_.lookups));
     std::ranges::move(tally.prompts, std::back_inserter(waiting_.prompts));
     for (size_t i = 0; i < kNumUnread; ++i) waiting_.unread[i] += tally.unread[i];
+    waiting_.prompt_tokens.add(tally.prompt_tokens);
+    waiting_.complaints.add(tally.complaints);
     if (now < quiet_until_ && num_keys_ < kBatchKeys && tally.prompts.empty()) return false;
     quiet_until_ = now + timing.keeper_busy;
     return true;
@@ -34,8 +36,7 @@ class Tallies {
     wire::Tally tally = std::exchange(waiting_, {});
     num_keys_ = 0;
     lock.unlock();
-    if (tally.lookups.empty() && tally.prompts.empty() && tally.unread == wire::UnreadBlocks{})
-      return;
+    if (tally.empty()) return;
     if (!send(tally)) add(std::move(tally), 0);
   }
 

@@ -3,14 +3,39 @@
 #include <algorithm>
 #include <numeric>
 
+#include "values/timing.h"
+
 namespace kvstore {
 namespace {
 
 constexpr size_t kRecordBytesMax = 4096;
 constexpr size_t kListBytesMax = size_t{4} << 20;
+constexpr Nanos kMarksInPeriod = 10;
 constexpr Nanos kLately = 600'000 * kMillisecond;
 
 bool is_remembered_long(const BlockKey& key) { return is_sampled(lot_of(key), kLongShift); }
+
+wire::RecentDemand counts_of(const Demand::Space& space) {
+  const uint64_t hits = space.dram_hits.load() + space.ssd_hits.load();
+  wire::RecentDemand counts{0, space.prompt_tokens, hits, hits};
+  for (const std::atomic<uint64_t>& missed : space.missed) counts.matched += missed.load();
+  for (const uint64_t unread : space.unread) counts.found -= unread;
+  return counts;
+}
+
+wire::RecentDemand recent_of(const Demand::Space& space, Nanos now) {
+  for (const auto& [time, then] : space.marks) {
+    if (now - time > timing.recent_demand) continue;
+    const wire::RecentDemand all = counts_of(space);
+    return {std::max<Nanos>(0, now - time),
+            {all.prompt_tokens.engine - then.prompt_tokens.engine,
+             all.prompt_tokens.loaded - then.prompt_tokens.loaded,
+             all.prompt_tokens.computed - then.prompt_tokens.computed},
+            all.matched - then.matched,
+            all.found - std::min(all.found, then.found)};  // An earlier hit may be unread by now.
+  }
+  return {};
+}
 
 }  // namespace
 
@@ -44,10 +69,7 @@ void Demand::end_idle(const std::function<bool(const std::string&)>& has_blocks,
 
 // The sum counts tokens, since the namespaces' blocks differ in size.
 void Demand::add_to_ended(const Space& space) {
-  const auto is_zero = [](const auto& count) { return count.load() == 0; };
-  if (is_zero(space.dram_hits) && is_zero(space.ssd_hits) &&
-      std::ranges::all_of(space.missed, is_zero))
-    return;
+  if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   std::shared_ptr<Space>& sum = spaces_[wire::kEndedSpaces];
   if (sum == nullptr) sum = std::make_shared<Space>(wire::kEndedSpaces);
   const uint64_t tokens = std::max(1U, space.block_tokens.load());
@@ -55,10 +77,22 @@ void Demand::add_to_ended(const Space& space) {
   sum->ssd_hits += space.ssd_hits * tokens;
   for (size_t i = 0; i < kNumCauses; ++i) sum->missed[i] += space.missed[i] * tokens;
   for (size_t i = 0; i < kNumUnread; ++i) sum->unread[i] += space.unread[i] * tokens;
+  sum->prompt_tokens.add(space.prompt_tokens);
+}
+
+void Demand::mark(Space& space, Nanos now) {
+  if (now < space.next_mark.load(std::memory_order_relaxed)) return;
+  const std::lock_guard lock(mutex_);
+  if (now < space.next_mark.load()) return;
+  std::erase_if(space.marks,
+                [&](const auto& old) { return now - old.first > timing.recent_demand; });
+  space.marks.emplace_back(now, counts_of(space));
+  space.next_mark.store(now + timing.recent_demand / kMarksInPeriod);
 }
 
 void Demand::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {
   if (keys.empty()) return;
+  mark(space, now);
   const auto add = [](std::atomic<uint64_t>& sum, uint64_t blocks) {
     if (blocks > 0) sum.fetch_add(blocks, std::memory_order_relaxed);
   };
@@ -85,6 +119,7 @@ bool Demand::tally(Space& space, const wire::Tally& tally, Nanos now) {
   if (tally.num_keys() > wire::kTallyKeysMax || !std::ranges::all_of(tally.lookups, is_valid))
     return false;
   space.note_block_tokens(tally.block_tokens);
+  mark(space, now);
   wire::UnreadBlocks unread = tally.unread;
   uint64_t& unreachable = unread[static_cast<size_t>(Unread::kUnreachable)];
   for (const auto& [keys, hits, chain, cut_off] : tally.lookups) {
@@ -101,6 +136,7 @@ bool Demand::tally(Space& space, const wire::Tally& tally, Nanos now) {
     space.unread[i] += blocks;
     left -= blocks;
   }
+  space.prompt_tokens.add(tally.prompt_tokens);
   return true;
 }
 
@@ -161,15 +197,13 @@ wire::Explained Demand::explain(const Space& space, Keys missing, bool named_onl
   return why;
 }
 
-std::vector<wire::SpaceDemand> Demand::spaces(const std::string& tenant) const {
+std::vector<wire::SpaceDemand> Demand::spaces(Nanos now, const std::string& tenant) const {
   std::vector<std::pair<uint64_t, const Space*>> by_blocks;
   const std::lock_guard lock(mutex_);
   for (const auto& [digest, space] : spaces_) {
     if (space->record == wire::kRecordOfTools || (!tenant.empty() && space->label.tenant != tenant))
       continue;
-    uint64_t blocks = space->dram_hits.load() + space->ssd_hits.load();
-    for (const std::atomic<uint64_t>& missed : space->missed) blocks += missed.load();
-    by_blocks.emplace_back(blocks, space.get());
+    by_blocks.emplace_back(counts_of(*space).matched, space.get());
   }
   std::ranges::stable_sort(by_blocks, std::greater(), [](const auto& one) { return one.first; });
   std::vector<wire::SpaceDemand> all;
@@ -182,6 +216,8 @@ std::vector<wire::SpaceDemand> Demand::spaces(const std::string& tenant) const {
                    space->dram_hits.load(), space->ssd_hits.load()});
     std::ranges::copy(space->missed, all.back().missed.begin());
     all.back().unread = space->unread;
+    all.back().prompt_tokens = space->prompt_tokens;
+    all.back().recent = recent_of(*space, now);
   }
   return all;
 }
@@ -201,6 +237,11 @@ void Demand::merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::Space
     sum.ssd_hits += space.ssd_hits;
     for (size_t i = 0; i < kNumCauses; ++i) sum.missed[i] += space.missed[i];
     for (size_t i = 0; i < kNumUnread; ++i) sum.unread[i] += space.unread[i];
+    sum.prompt_tokens.add(space.prompt_tokens);
+    sum.recent.period = std::max(sum.recent.period, space.recent.period);
+    sum.recent.prompt_tokens.add(space.recent.prompt_tokens);
+    sum.recent.matched += space.recent.matched;
+    sum.recent.found += space.recent.found;
   }
 }
 

@@ -30,10 +30,14 @@ class Demand {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
+    std::atomic<Nanos> next_mark{0};
     // Guarded by Demand's mutex.
     wire::Label label;
     std::string record;  // The first one counts.
     wire::UnreadBlocks unread{};
+    wire::PromptTokens prompt_tokens;
+    // The counts as they were at some moments of the recent period, oldest first.
+    std::vector<std::pair<Nanos, wire::RecentDemand>> marks;
     Nanos idle_since = kNever;
   };
   std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
@@ -55,7 +59,7 @@ class Demand {
   bool lost_node_lately(Nanos now) const;
 
   // Returns one tenant's or all, the busiest first, as far as one message has room.
-  std::vector<wire::SpaceDemand> spaces(const std::string& tenant = {}) const;
+  std::vector<wire::SpaceDemand> spaces(Nanos now, const std::string& tenant = {}) const;
   // Adds what other masters have counted.
   static void merge(std::vector<wire::SpaceDemand>* sums, std::vector<wire::SpaceDemand> more);
 
@@ -63,6 +67,7 @@ class Demand {
   Recorder recorder;
 
  private:
+  void mark(Space& space, Nanos now);     // It precedes each change of the counts.
   void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
   // Returns how many of the missed keys are held, but out of the client's reach.
   size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);

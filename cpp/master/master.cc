@@ -22,6 +22,7 @@ void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
   if (event == kSuspect) member.state.short_blocks = 0;  // Others answer for its blocks now.
+  if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
     feed_.end(member);
     namespaces.forget(member);
@@ -39,6 +40,7 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
   }
   member->record.connection = std::move(connection);
+  member->release = join.release;
   uint64_t seen = 0;
   joined.reply.node = member->node.number;
   joined.reply.namespaces = namespaces.changed_since(&seen);
@@ -96,7 +98,7 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
     const bool slow = now < member->slow_until || other_masters.find_slow(member->node.epoch, now);
     all.push_back({member->node, member->state, member->reported_at, slow,
                    now < member->restarts_until, member->revocations_seen, member->record.is_absent,
-                   enrolment.can_be_owed(*member)});
+                   enrolment.can_be_owed(*member), member->release, member->disks_full});
     NodeLoad& load = all.back().state.load;
     load.draining = load.draining && !member->node.suspect;
     if (load.spare_bytes != NodeLoad::kUnbounded)
@@ -116,6 +118,18 @@ void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
     if (Member* const member = members_.find(number))
       member->slow_until = now + timing.slow_node_life;
   }
+}
+
+void Master::note_complaints(wire::Complaints said, Nanos now) {
+  if (said == wire::Complaints{}) return;
+  const auto lock = members_.lock();
+  std::erase_if(said.unreachable, [this](uint64_t epoch) {
+    const Member* const member = members_.with_epoch(epoch);
+    return member == nullptr || member->node.suspect;
+  });
+  std::erase_if(said.blocking,
+                [this](uint64_t epoch) { return members_.with_epoch(epoch) == nullptr; });
+  complaints.add(said, now);
 }
 
 // Without stored members, those that run need their time to join.
@@ -201,7 +215,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   }
   lock.unlock();
 
-  if (version >= 3) relay(report, &reply, now);
+  if (version >= 3) relay(report, version, &reply, now);
   if (version < 4) std::erase_if(reply.prompts, std::mem_fn(&wire::Prompt::extends));
   reply.evictions = evictions.exchange(*table, report, deltas, state.leads, now);
   if (auto quotas = report.wants_quotas ? tenancy.quotas() : std::nullopt) {
@@ -221,6 +235,7 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
   if (report.policy < std::size(kPolicies)) member.policy = static_cast<PolicyKind>(report.policy);
   member.follows_plan = version >= 4 ? report.follows_plan : report.planned_bytes > 0;
   member.gain_ppm = report.gain_ppm;
+  member.disks_full = report.disks_full;
   const wire::NodeState before = std::exchange(member.state, report.state);
   member.state.number = member.node.number;
   const bool begins_to_keep = report.counts.disk_id != 0 && !std::exchange(member.node.keeps, true);
@@ -242,7 +257,7 @@ void Master::note_departures(const wire::Report& report, std::span<const StripeD
 
 // The nodes carry revocations, match counts and prompts between masters. Revocations go both ways,
 // so that a master whose state is lost learns them again.
-void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now) {
+void Master::relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now) {
   revocations->merge(report.revocations);
   if (revocations->known()) {
     reply->revocations_seen = report.revocations_seen;
@@ -251,7 +266,7 @@ void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now)
   for (const wire::MasterMatches& matches : report.matches) {
     // Its own come back if the node reaches it by another address now.
     if (matches.master == name_) continue;
-    other_masters.add(matches, now);
+    other_masters.add(matches, version, now);
     demand.curve.hear(matches.samples, now);
   }
   // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
@@ -267,7 +282,8 @@ void Master::relay(const wire::Report& report, wire::Reported* reply, Nanos now)
   }
   wire::Samples samples = demand.curve.take_samples(now);
   if (!other_masters.any(now)) return;
-  reply->matches.demand = demand.spaces();
+  reply->matches.demand = demand.spaces(now);
+  reply->matches.complaints.add(complaints.current(now));
   reply->matches.period = demand.period(now);
   reply->matches.samples = std::move(samples);
 }
@@ -320,7 +336,7 @@ void Master::set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versio
 }
 
 wire::DemandIs Master::read_demand(bool own, Nanos now, const std::string& tenant) const {
-  wire::DemandIs all{demand.spaces(tenant), demand.curve.read(), demand.period(now)};
+  wire::DemandIs all{demand.spaces(now, tenant), demand.curve.read(), demand.period(now)};
   if (own) return all;
   for (wire::DemandIs& other : other_masters.demands(now)) {
     Demand::merge(&all.spaces, std::move(other.spaces));

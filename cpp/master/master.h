@@ -6,6 +6,7 @@
 //   eviction_planner.h  the adaptive policy for a cluster
 //   tenancy.h           what tenants use, and their quotas
 //   namespaces.h        the namespaces' versions
+//   complaints.h        what clients say about nodes
 //   leadership.h        whether this master leads
 //   service.h           the wire's messages as calls of this class
 // Python (kvstore/master/) adds gRPC, etcd, the status page and the flags.
@@ -15,6 +16,7 @@
 
 #include "demand/demand.h"
 #include "master/calls.h"
+#include "master/complaints.h"
 #include "master/copy_planner.h"
 #include "master/enrolment.h"
 #include "master/eviction_planner.h"
@@ -38,6 +40,8 @@ struct MemberStatus {
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
   bool absent = false, can_be_owed = false;  // These are as in Enrolment.
+  std::string release{};
+  uint32_t disks_full = 0;
 };
 
 class Master {
@@ -65,6 +69,7 @@ class Master {
   bool settled(Nanos now) const { return leadership.settled(now) && has_all_reports(); }
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
+  void note_complaints(wire::Complaints said, Nanos now);
   void describe_roster(const std::string& digest, wire::Located* located,
                        Nanos now) const;  // for a removal or an upsert
   // Where a client on this host would put a chain with this first new key.
@@ -101,6 +106,7 @@ class Master {
   Demand demand{holdings, departures, true};
   Calls calls;
   OtherMasters other_masters;
+  ClientComplaints complaints;
   const std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks, by the matches at this master
 
@@ -110,7 +116,7 @@ class Master {
   void update(Member& member, const wire::Report& report, uint16_t version, Nanos now);
   void note_departures(const wire::Report& report, std::span<const StripeDelta> deltas,
                        uint16_t version, Nanos now);
-  void relay(const wire::Report& report, wire::Reported* reply, Nanos now);
+  void relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now);
 
   const uint64_t name_ = random_id().high | 1;  // among masters; it is another after each start
   Members members_;

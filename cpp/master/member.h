@@ -126,6 +126,8 @@ struct Member {
   PolicyKind policy = PolicyKind::kLru;
   bool follows_plan = false;
   int64_t gain_ppm = 0;
+  std::string release;  // It is empty before wire 5.
+  uint32_t disks_full = 0;
 
   MemberStripes stripes;
   MemberRecord record;

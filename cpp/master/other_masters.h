@@ -1,4 +1,4 @@
-// The match counts and slow nodes of a cluster's other masters. Each master answers only its own
+// The match counts and complaints of a cluster's other masters. Each master answers only its own
 // clients, and no master connects to another, so the nodes carry these between them.
 // Threads: any. No clock in here: `now` is an argument.
 #pragma once
@@ -30,8 +30,8 @@ class OtherMasters {
     return now >= due && send_at_.compare_exchange_strong(due, now + timing.share_counts);
   }
 
-  // Two nodes may overtake each other, so the higher count stays.
-  void add(const wire::MasterMatches& matches, Nanos now) {
+  // Two nodes may overtake each other, so the higher count stays. `version` is the wire of the node.
+  void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {
       return now - each.second.heard > timing.shared_counts_life;
@@ -40,7 +40,12 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
+    // An older node drops the fields of wire 5, so it counts only while no newer one brings them.
+    if (version >= 5) master.whole_until = now + timing.shared_counts_life;
+    if (version >= 5 || now >= master.whole_until) {
+      master.complaints = matches.complaints;
+      if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
+    }
     uint64_t requested = 0;
     for (const wire::MatchCount& count : matches.counts) requested += count.requested;
     if (requested < master.requested) return;
@@ -88,9 +93,17 @@ class OtherMasters {
     });
   }
 
+  void add_complaints(wire::Complaints* sum, Nanos now) const {
+    const std::lock_guard lock(mutex_);
+    for (const auto& [name, master] : masters_) {
+      if (now - master.heard <= timing.shared_counts_life) sum->add(master.complaints);
+    }
+  }
+
  private:
   struct Master {
-    Nanos heard = 0, period = 0;
+    Nanos heard = 0, period = 0, whole_until = 0;
+    wire::Complaints complaints;
     uint64_t requested = 0;  // in all namespaces
     std::map<std::string, Counts> by_namespace;
     std::vector<uint64_t> slow;  // epochs

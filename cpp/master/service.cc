@@ -207,6 +207,7 @@ class MasterService final : public Service {
                     [&](const wire::Tally& message) {
                       if (!master_->demand.tally(*space_, message, now))
                         return refused("a tally that is none");
+                      master_->note_complaints(message.complaints, now);
                       for (wire::Prompt prompt : message.prompts) {
                         prompt.tenant = owner_;
                         if (master_->evictions.has_nodes())

@@ -27,6 +27,9 @@ struct AgentOptions {
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
   std::function<void()> on_reported{};  // It follows each round that somebody waits for.
+  std::string release{};
+  // The node's owner keeps this count of wire::Report up to date.
+  std::shared_ptr<std::atomic<uint32_t>> disks_full = std::make_shared<std::atomic<uint32_t>>();
 };
 
 class Agent {

@@ -63,6 +63,7 @@ std::optional<wire::Join> Reporter::on_connected(uint64_t master_epoch, uint16_t
   }
   advertised_ = std::move(advertised);
   wire::Join join;
+  join.release = agent_.options.release;
   join.self.epoch = agent_.options.epoch;
   join.self.address = advertised_.address;
   join.self.paths = agent_.options.paths;
@@ -140,6 +141,7 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   wire::Report report = std::move(connection_.unsent.front());
   connection_.unsent.pop_front();
   describe(&report, now);
+  report.disks_full = agent_.options.disks_full->load();
   if (takes_plans() && !node_.replication().draining()) {
     report.planned_bytes = node_.segment().bytes();
     report.block_bytes = node_.blocks().mean_block_bytes();

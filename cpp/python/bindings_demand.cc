@@ -12,13 +12,20 @@ namespace {
 
 double in_seconds(Nanos time) { return static_cast<double>(time) / 1e9; }
 
+py::tuple tokens_to_python(const wire::PromptTokens& tokens) {
+  return py::make_tuple(tokens.engine, tokens.loaded, tokens.computed);
+}
+
 py::tuple demand_to_python(const wire::DemandIs& demand) {
   py::list spaces, points;
   for (const wire::SpaceDemand& space : demand.spaces) {
     spaces.append(py::make_tuple(py::bytes(space.digest), py::bytes(space.label.tenant),
                                  py::bytes(space.label.model), py::bytes(space.record),
                                  space.block_tokens, space.dram_hits, space.ssd_hits, space.missed,
-                                 space.unread));
+                                 space.unread, tokens_to_python(space.prompt_tokens),
+                                 py::make_tuple(in_seconds(space.recent.period),
+                                                tokens_to_python(space.recent.prompt_tokens),
+                                                space.recent.matched, space.recent.found)));
   }
   const wire::LiveCurve& curve = demand.curve;
   for (const wire::CurvePoint& point : curve.points)
@@ -45,6 +52,7 @@ class DemandLink {
           return AdminClient(addresses, Token(token), timeout_ns);
         })) {}
   uint64_t epoch() const { return epoch_; }
+  uint16_t wire_version() const { return admin_.session().wire_version(); }
   py::tuple demand() {
     return demand_to_python(interruptibly([&] { return admin_.demand(); }));
   }
@@ -95,6 +103,13 @@ void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool exten
   without_gil_if(true, [&] { call->tally(std::move(tally)); });
 }
 
+void count_prompts(Store& store, uint64_t engine, uint64_t loaded, uint64_t computed) {
+  const Store::Call call(store);
+  wire::Tally tally;
+  tally.prompt_tokens = {engine, loaded, computed};
+  call->tally(std::move(tally));
+}
+
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {
   const Store::Call call(store);
   const auto* const named = std::ranges::find(kUnreadNames, cause);
@@ -113,6 +128,7 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
       .def(py::init<std::string, const std::string&, int64_t>(), py::arg("server"),
            py::arg("token"), py::arg("timeout_ns"))
       .def("epoch", &DemandLink::epoch)
+      .def("wire_version", &DemandLink::wire_version)
       .def("demand", &DemandLink::demand)
       .def("record", &DemandLink::record);
   m.def("cluster_demand", [](Master& master, bool own) {
@@ -127,6 +143,8 @@ void bind_demand(py::module_& m, NodeClass& node, StoreClass& store) {
            py::arg("were_read"))
       .def("name_prompt", &name_prompt, py::arg("keys"), py::arg("skip"), py::arg("extends"),
            py::arg("needs_tail"))
+      .def("count_prompts", &count_prompts, py::arg("engine"), py::arg("loaded"),
+           py::arg("computed"))
       .def("count_unread", &count_unread, py::arg("cause"), py::arg("blocks"))
       .def("set_block_tokens",
            [](Store& self, uint32_t tokens) { Store::Call(self)->set_block_tokens(tokens); })

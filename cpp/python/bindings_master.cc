@@ -86,6 +86,10 @@ py::dict member_to_python(const MemberStatus& member) {
   fields["suspect"] = node.suspect;
   fields["slow"] = member.slow;
   fields["absent"] = member.absent;
+  fields["restarting"] = member.restarting;
+  fields["release"] = shown(member.release);
+  fields["wire"] = node.version;
+  fields["disks_full"] = member.disks_full;
   fields["keeps"] = node.keeps;
   fields["may_be_down"] = member.can_be_owed || !node.keeps;
   fields["revocations_seen"] = member.revocations_seen;
@@ -126,6 +130,14 @@ void bind_members(MasterClass& master) {
                all.append(member_to_python(member));
              return all;
            })
+      .def("complaints",
+           [](const Master& self) {
+             const Nanos now = monotonic_now();
+             wire::Complaints all = self.complaints.current(now);
+             self.other_masters.add_complaints(&all, now);
+             return py::make_tuple(all.unreachable, all.blocking, all.failed_removals);
+           })
+      .def("failed_removals", [](const Master& self) { return self.complaints.failed_removals(); })
       .def("member_changes", &Master::member_changes)
       .def("on_counts",
            [](Master& self, uint32_t node, uint64_t used_bytes, uint64_t blocks) {

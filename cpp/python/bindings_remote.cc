@@ -235,6 +235,8 @@ class ServerHandle {
     AgentOptions agent{node_,        epoch(),   machine_name(),
                        {},           copy_rate, hot_fraction,
                        revocations_, tell,      [&telling] { telling.look_again(); }};
+    agent.release = KVSTORE_VERSION;
+    agent.disks_full = disks_full_;
     for (const PathCounters& path : telling.paths()) agent.paths.push_back(path.address);
     Membership::Options options{to_addresses(master), token, telling.addresses(), advertise};
     for (const auto& nic : nics_) options.nics.push_back(nic.lock());
@@ -244,6 +246,7 @@ class ServerHandle {
     membership_ = std::shared_ptr<Membership>(new Membership(std::move(options), std::move(agent)),
                                               ForkAware{pid_});
   }
+  void set_disks_full(uint32_t count) { disks_full_->store(count); }
   std::string why_unready() const {
     check_fork(pid_);
     return membership_ == nullptr ? "the master does not answer" : membership_->why_unready();
@@ -274,6 +277,7 @@ class ServerHandle {
   std::shared_ptr<Node> node_;               // null: a master's
   std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns them.
   std::shared_ptr<Server> server_;
+  std::shared_ptr<std::atomic<uint32_t>> disks_full_ = std::make_shared<std::atomic<uint32_t>>();
   std::shared_ptr<Membership> membership_;  // ends before the server
 };
 
@@ -399,6 +403,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
            py::arg("connections_max") = 1024)
       .def("report_to", &ServerHandle::report_to, py::arg("master"), py::arg("token"),
            py::arg("advertise"), py::arg("copy_rate") = 0, py::arg("hot_fraction") = 0.0)
+      .def("set_disks_full", &ServerHandle::set_disks_full)
       .def("drain", &ServerHandle::drain, py::arg("timeout_ns"))
       .def("pool_state", &ServerHandle::pool_state)
       .def("addresses", &ServerHandle::addresses)

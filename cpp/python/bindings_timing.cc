@@ -29,6 +29,7 @@ constexpr std::array kWaits{
     WAIT(pull_pause_max), WAIT(pull_idle), WAIT(copy_life), WAIT(hot_window), WAIT(drain_silence),
     WAIT(drain_election), WAIT(settling), WAIT(master_tick), WAIT(tick_gap), WAIT(master_asleep),
     WAIT(absence), WAIT(fence), WAIT(idle_namespace),
+    WAIT(complaint_pause), WAIT(unreachable_after), WAIT(complaint_life), WAIT(recent_demand),
     WAIT(slow_node_life), WAIT(restart_max), WAIT(survey_min), WAIT(survey_max),
     WAIT(plan_silence), WAIT(share_counts), WAIT(shared_counts_life), WAIT(admin_nodes),
     WAIT(admin_clear), WAIT(last_report), WAIT(etcd_sync), WAIT(etcd_request), WAIT(etcd_lease),

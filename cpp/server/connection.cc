@@ -61,7 +61,7 @@ Connection::~Connection() {
   if (const auto fetch = fetching_.lock()) *fetch = std::move(ending);
   ending.reset();
   const bool ended = parts_.peers.lost(*peer_, id_);
-  if (!told && (ended || control_))
+  if (!told && !peer_->listed.of_tool && (ended || control_))
     parts_.tell("info", ended ? "session ended" : "session without a connection", peer_->named());
   if (ended) parts_.sweep();
 }
@@ -404,8 +404,9 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
     welcome.taken_over = entered.taken_over;
     LogFields fields = peer_->named();
     fields.emplace_back("memory", maps_memory ? "mapped by " + peer_->process.name() : "no");
-    parts_.tell("info", entered.taken_over ? "session taken over" : "session opened",
-                std::move(fields));
+    if (!peer_->listed.of_tool)
+      parts_.tell("info", entered.taken_over ? "session taken over" : "session opened",
+                  std::move(fields));
     if (maps_memory && !entered.taken_over) parts_.watch(peer_);
     parts_.sweep();  // who was ended by this has connections left
   }

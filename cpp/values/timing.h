@@ -208,6 +208,14 @@ struct Timing {
   Nanos master_asleep = 2'000 * kMillisecond;
   // A node counts as slow this long after a client has said so.
   Nanos slow_node_life = 30'000 * kMillisecond;
+  // A client that cannot reach a node tells its master this often.
+  Nanos complaint_pause = 1'000 * kMillisecond;
+  // The node counts as unreachable once that has gone on so long; this exceeds a reconnection.
+  Nanos unreachable_after = 3'000 * kMillisecond;
+  // A complaint counts this long after it was last made.
+  Nanos complaint_life = 20'000 * kMillisecond;
+  // The tools show the prompts of so long a period.
+  Nanos recent_demand = 300'000 * kMillisecond;
   // A restarting node puts repair off no longer.
   Nanos restart_max = 600'000 * kMillisecond;
   // A repair that has left blocks short is tried again after this.

@@ -202,7 +202,8 @@ struct Join {
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
   uint64_t roster_id = 0;  // This process was a member of that roster, and has been absent since.
-  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(roster_id); }
+  std::string release{};   // such as "0.5.0"
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(roster_id)(release, 64); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -284,7 +285,11 @@ struct Report {
   std::vector<DiskHistory> disks{};  // Each has only its last run.
   bool stops = false;                // This is the process's last report, and it serves no more.
   uint64_t stale_mark = 0;           // The master is to store this mark (node/stale_mark.h).
-  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark); }
+  uint32_t disks_full = 0;           // The file systems of so many SSD folders have no room.
+  void fields5(auto& c) {
+    c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark)(disks_full);
+    for (MasterMatches& of_master : matches) of_master.fields5(c);
+  }
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
@@ -325,7 +330,10 @@ struct Reported {
   }
   uint64_t roster_id = 0;   // It is set once the node is a member of a durable roster.
   uint64_t stale_mark = 0;  // It is the report's, once that is stored.
-  void fields5(auto& c) { c(roster_id)(stale_mark); }
+  void fields5(auto& c) {
+    c(roster_id)(stale_mark);
+    matches.fields5(c);
+  }
 };
 
 }  // namespace kvstore::wire

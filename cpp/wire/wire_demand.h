@@ -1,5 +1,7 @@
-// Wires 3 and 4: what matches ask for, and why they miss (docs/wire.md).
+// Wires 3 to 5: what matches ask for, and why they miss (docs/wire.md).
 #pragma once
+
+#include <algorithm>
 
 #include "values/causes.h"
 #include "wire/wire_eviction.h"
@@ -14,6 +16,7 @@ inline constexpr const char* kEndedSpaces = "ended";
 inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
 inline constexpr uint32_t kTallyKeysMax = 2 * kBatchBlocksMax;
+inline constexpr uint32_t kComplaintsMax = 4096;  // nodes in one list
 
 // A master is sent only the keys from the first missing one on.
 struct Explain {
@@ -46,6 +49,37 @@ struct Looked {
   bool cut_off = false;  // The client cannot reach some nodes, and took their blocks for missing.
   void fields(auto& c) { c.list(keys)(hits)(chain)(cut_off); }
 };
+// Where engines have got the KV of their prompts' tokens.
+struct PromptTokens {
+  uint64_t engine = 0, loaded = 0, computed = 0;
+  void fields(auto& c) { c(engine)(loaded)(computed); }
+  void add(const PromptTokens& more) {
+    engine += more.engine;
+    loaded += more.loaded;
+    computed += more.computed;
+  }
+  bool operator==(const PromptTokens&) const = default;
+};
+// What clients have against nodes, which are named by their epochs.
+struct Complaints {
+  std::vector<uint64_t> unreachable;
+  std::vector<uint64_t> blocking;  // Removals have failed at these.
+  uint64_t failed_removals = 0;
+  void fields(auto& c) {
+    c.list(unreachable, kComplaintsMax).list(blocking, kComplaintsMax)(failed_removals);
+  }
+  void add(const Complaints& more) {
+    for (const auto list : {&Complaints::unreachable, &Complaints::blocking}) {
+      std::vector<uint64_t>& own = this->*list;
+      for (const uint64_t epoch : more.*list) {
+        if (own.size() < kComplaintsMax && std::ranges::count(own, epoch) == 0)
+          own.push_back(epoch);
+      }
+    }
+    failed_removals += more.failed_removals;
+  }
+  bool operator==(const Complaints&) const = default;
+};
 // What only a client knows of its hits and misses, since its last Tally.
 struct Tally {
   static constexpr Type kType = Type::kTally;
@@ -59,6 +93,13 @@ struct Tally {
     c(block_tokens).list(prompts, kTallyKeysMax, 5);
     for (Prompt& prompt : prompts) prompt.fields4(c);
   }
+  PromptTokens prompt_tokens{};
+  Complaints complaints{};
+  void fields5(auto& c) { c(prompt_tokens)(complaints); }
+  bool empty() const {
+    return lookups.empty() && prompts.empty() && unread == UnreadBlocks{} &&
+           prompt_tokens == PromptTokens{} && complaints == Complaints{};
+  }
   size_t num_keys() const {
     size_t keys = 0;
     for (const Looked& looked : lookups) keys += looked.keys.size();
@@ -67,6 +108,14 @@ struct Tally {
   }
 };
 using Tallied = Bare<Type::kTallied>;
+
+// One namespace's counts during the last `period`.
+struct RecentDemand {
+  int64_t period = 0;
+  PromptTokens prompt_tokens;
+  uint64_t matched = 0, found = 0;  // These are blocks. An unread one does not count as found.
+  void fields(auto& c) { c(period)(prompt_tokens)(matched)(found); }
+};
 
 // The blocks that one namespace's matches have found and missed.
 struct SpaceDemand {
@@ -84,6 +133,9 @@ struct SpaceDemand {
   void fields4(auto& c) {
     for (uint64_t& count : unread) c(count);
   }
+  PromptTokens prompt_tokens{};
+  RecentDemand recent{};
+  void fields5(auto& c) { c(prompt_tokens)(recent); }
 };
 
 // The hit ratio that a store of another size would have had.
@@ -121,6 +173,9 @@ struct DemandIs {
     c(period);
     curve.fields4(c);
     for (SpaceDemand& space : spaces) space.fields4(c);
+  }
+  void fields5(auto& c) {
+    for (SpaceDemand& space : spaces) space.fields5(c);
   }
 };
 

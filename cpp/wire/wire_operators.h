@@ -46,6 +46,11 @@ struct MasterMatches {
     c(period);
     for (SpaceDemand& space : demand) space.fields4(c);
   }
+  Complaints complaints{};  // that its clients have lately made
+  void fields5(auto& c) {
+    c(complaints);
+    for (SpaceDemand& space : demand) space.fields5(c);
+  }
 };
 
 struct ListedSession {

@@ -8,12 +8,13 @@ import os
 import platform
 import socket
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import asdict, replace
+from itertools import starmap
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import typer
 from rich.console import Console
@@ -26,14 +27,15 @@ from kvstore.cli.address import ANY_STORE, optional
 from kvstore.cli.doctor_gpu import examine_gpus
 from kvstore.cli.doctor_memory import Finding, examine_memory
 from kvstore.cli.doctor_paths import nearest_nics, tried_nics, tried_paths
+from kvstore.cli.health import health_at
 from kvstore.cli.shared import Json, TokenFile, exits, note, print_json, token_file_for
-from kvstore.cli.tenants import masters_trouble
 from kvstore.config import (
     check_count,
     is_wildcard,
     parse_token,
     split_address,
 )
+from kvstore.daemon.health import CAUSES, by_cause
 from kvstore.errors import DeviceFailed, InvalidArgument, KvstoreError
 from kvstore.integrations.releases import VLLM, VLLM_TIER
 from kvstore.integrations.sglang.versions import SGLANG
@@ -42,41 +44,62 @@ from kvstore.master.cluster import GRPC_PORT
 from kvstore.master.cluster import PORT as MASTER_PORT
 from kvstore.node.options import PORT as NODE_PORT
 from kvstore.replay.processes import NodeAddress, running_node
+from kvstore.spec import DOCTOR_MODEL
 from kvstore.tokens import tenant_in
 
 EXIT_BROKEN: Final = 1
 BLOCK_BYTES: Final = 1 << 20
-SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=BLOCK_BYTES)
+SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=BLOCK_BYTES)
 PROBE_BYTES: Final = 4096
-PROBE_SPEC: Final = kvstore.BlockSpec("kvstore doctor", block_bytes=PROBE_BYTES)
+PROBE_SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
 DRIVE_WRITES_MAX: Final = 3  # a day, as in the shipped alert
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")
+STILL_WORKS: Final = ("node_slow", "replicas_missing", "mixed_versions")  # These are notes.
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
 
 def examine(
     node: NodeAddress | None, token_file: Path | None, dram_bytes: int | None = None, ranks: int = 1
 ) -> Iterator[Finding]:
-    """All that can be looked at; `node` is one that runs elsewhere."""
-    yield versions()
-    yield from engines()
-    yield from examine_memory(dram_bytes, ranks)
-    yield disk()
-    yield devices()
-    yield from nearest_nics(_core.gpu_bus_ids())
-    yield from transports()
+    """All that can be looked at; `node` is one that runs elsewhere, and comes first."""
+    checks: dict[str, Callable[[], Iterable[Finding]]] = {}
+    if node is not None:
+        checks[node.address] = lambda: reach(node)
+    checks |= {
+        "versions": lambda: [versions()],
+        "engines": engines,
+        "memory": lambda: examine_memory(dram_bytes, ranks),
+        "SSD tier": lambda: [disk()],
+        "CUDA": lambda: [devices()],
+        "NICs": lambda: nearest_nics(_core.gpu_bus_ids()),
+        "transports": transports,
+    }
     if node is None:
-        for port, of in (
-            (NODE_PORT, "node"),
-            (MASTER_PORT, "master"),
-            (GRPC_PORT, "master --grpc"),
-        ):
-            yield free_port(port, of)
-    else:
-        yield from reach(node)
-    yield token(token_file)
+        ports = {NODE_PORT: "node", MASTER_PORT: "master", GRPC_PORT: "master --grpc"}
+        checks["ports"] = lambda: starmap(free_port, ports.items())
+    checks["token"] = lambda: [token(token_file)]
+    for about, check in checks.items():
+        yield from _guarded(about, check)
+
+
+def _guarded(about: str, check: Callable[[], Iterable[Finding]]) -> Iterator[Finding]:
+    """A check that fails is a finding itself, and the other checks still run."""
+    try:
+        yield from check()
+    except Exception as error:
+        yield Finding(about, "broken", f"the check has failed: {type(error).__name__}: {error}")
+
+
+def verdict(node: NodeAddress) -> Iterator[Finding]:
+    """The health of the store of --connect, as `kvstore stat` has it."""
+    problems = health_at(node.address, node.token).problems
+    if not problems:
+        yield Finding("health", "ok", "healthy")
+    for sentence, first in by_cause(problems):
+        state: Literal["note", "broken"] = "note" if first.cause in STILL_WORKS else "broken"
+        yield Finding("health", state, sentence, f"{first.cost} {first.remedy}")
 
 
 # ---- the machine ---------------------------------------------------------------------------------
@@ -259,6 +282,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
     try:
         with kvstore.connect(about, _own(SPEC, node.token), token=node.token or None) as store:
             why, is_cluster = store.transport_reason, store.transport == "cluster"
+            yield from _guarded("health", lambda: verdict(node))
             yield Finding(
                 about, "ok", f"answers, by {store.transport}" + (f": {why}" if why else "")
             )
@@ -272,9 +296,6 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
         )
         return
     if is_cluster:
-        for master, trouble in masters_trouble(about, node.token).items():
-            if trouble:
-                yield Finding(f"master {master}", "broken", trouble, "The masters' logs say why.")
         yield from members(node)
         return
     yield member({"address": about, "reached_at": about}, node.token)
@@ -324,23 +345,26 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
         ) as store:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
-            store.remove(name)
             way, usage = store.transport, store.usage()
+            if came:  # The network works, so only a disk can fail the removal.
+                advice = CAUSES["disk_off"].remedy
+            store.remove(name)
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)
     if not came:
         return Finding(about, "broken", stored.message or "a block did not come back", advice)
     if node.get("suspect"):
+        advice = "Check its log, and the network between it and the masters."
         return Finding(
             about, "broken", "it answers here, but the master does not hear from it", advice
         )
     if (usage.ssd_capacity_bytes or usage.ssd_disks) and not usage.ssd_on:
-        return Finding(about, "broken", "its SSD tier is off", "Its log says why.")
+        return Finding(about, "broken", "its SSD tier is off", advice)
     if usage.ssd_disks_off:
         off = f"{usage.ssd_disks_off} of its {usage.ssd_disks} disks are off"
-        return Finding(about, "broken", off, "Its log says why.")
+        return Finding(about, "broken", off, advice)
     if node.get("slow"):
-        advice = "Check its NIC, its cable and its disks. The clients' logs have the times."
+        advice = CAUSES["node_slow"].remedy
         return Finding(about, "note", "clients find it slow, and avoid it", advice)
     found = f"a block went there and came back, by {way}"
     if usage.ssd_capacity_bytes:
@@ -457,9 +481,11 @@ def _qualify(report: Path, dram_bytes: int | None, ranks: int) -> list[Finding]:
 
 def _print(findings: Sequence[Finding]) -> None:
     table = Table(show_header=False, box=None, padding=(0, 1))
+    for unbroken in (True, True, False):
+        table.add_column(no_wrap=unbroken, overflow="fold")
     for finding in findings:
         told = Text(finding.found)
         if finding.advice:
             told.append(f"\n{finding.advice}", style="dim")
-        table.add_row(Text(finding.state, style=STATES[finding.state]), finding.about, told)
+        table.add_row(Text(finding.state, style=STATES[finding.state]), Text(finding.about), told)
     Console().print(table)

@@ -23,6 +23,7 @@ from kvstore.demand import (
     ID_SHOWN,
     NO_MATCHES,
     SENTENCES,
+    SOURCES,
     Demand,
     Explanation,
     NamespaceDemand,
@@ -35,14 +36,17 @@ from kvstore.demand import (
     misses_of,
     period_text,
     saved_tokens,
+    unsplit_text,
+    why_no_forecast,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.paged.group_match import WRITER_SIZES
 from kvstore.paged.groups import shard_keys
-from kvstore.text import encoding_of
+from kvstore.text import NAMES_SHOWN, encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20
 NAMESPACES_MAX: Final = 16
+NAMESPACES_SHOWN: Final = 10
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
@@ -194,26 +198,41 @@ def split_warnings(demand: Demand) -> list[str]:
     return warnings
 
 
-def hit_ratio_line(demand: Demand) -> str:
-    """As all commands print it. REQUIRES: something was looked up."""
-    return (
+def headline_lines(demand: Demand) -> list[str]:
+    """What the store adds, and its hit ratio. REQUIRES: something was looked up."""
+    recent, lines = demand.recent, []
+    if recent.shares:
+        tokens = sum(recent.prompt_tokens.values())
+        lines.append(f"of {tokens:,} prompt tokens {period_text(recent.period_s)}:")
+        lines += (f"{share:8.1%} {SOURCES[name]}" for name, share in recent.shares.items())
+    if unsplit := unsplit_text(recent):
+        lines.append(unsplit)
+    ratio = (
         f"hit ratio: {demand.hit_ratio:.1%} {period_text(demand.period_s)}, "
-        f"{saved_tokens(demand.counted):,} of {demand.tokens:,} tokens"
+        f"{saved_tokens(demand.counted):,} of {demand.tokens:,} tokens, "
+        "including any that the engines had too"
     )
+    return [*lines, ratio]
 
 
-def hit_ratio_fields(demand: Demand) -> dict[str, float | None]:
-    """As all commands have it in --json."""
-    return {"hit_ratio": demand.hit_ratio, "hit_ratio_period_s": demand.period_s or None}
+def headline_fields(demand: Demand) -> dict[str, Any]:
+    """The same for --json."""
+    return {
+        "hit_ratio": demand.hit_ratio,
+        "hit_ratio_period_s": demand.period_s or None,
+        "recent": asdict(demand.recent) | {"shares": demand.recent.shares or None},
+    }
 
 
 def summary_lines(demand: Demand) -> list[str]:
-    """The hit ratio, why the rest missed, and what twice the memory would give."""
+    """The headline, why the rest missed, and what twice the memory would give."""
     if not demand.tokens:
         return []
-    lines = [hit_ratio_line(demand)]
+    lines = headline_lines(demand)
     if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in misses_of(demand)]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
+    if why_no_forecast(demand.curve.window_s):
+        return lines
     if gain := gain_text(demand):
         window = duration_text(demand.curve.window_s)
         lines.append(f"twice the memory: {gain}, by the traffic of {window}; see kvstore plan")
@@ -228,6 +247,7 @@ def demand_fields(demand: Demand) -> dict[str, Any]:
         "hit_tokens": demand.hit_tokens,
         "missed_tokens": demand.missed_tokens,
         "unread_tokens": demand.unread_tokens,
+        "prompt_tokens": demand.prompt_tokens,
         **asdict(demand),
     }
 
@@ -235,12 +255,11 @@ def demand_fields(demand: Demand) -> dict[str, Any]:
 def _print_demand(demand: Demand, as_json: bool) -> None:
     if as_json:
         more = {"warnings": split_warnings(demand)}
-        print_json(hit_ratio_fields(demand) | demand_fields(demand) | more)
+        print_json(headline_fields(demand) | demand_fields(demand) | more)
         return
-    print(hit_ratio_line(demand) if demand.tokens else f"{NO_MATCHES.capitalize()}.")
-    for space in sorted(demand.namespaces, key=lambda each: -each.tokens):
-        if not space.tokens:
-            continue
+    print("\n".join(headline_lines(demand)) if demand.tokens else f"{NO_MATCHES.capitalize()}.")
+    spaces = sorted((of for of in demand.namespaces if of.tokens), key=lambda of: -of.tokens)
+    for space in spaces[:NAMESPACES_SHOWN]:
         table = Table(box=None, show_header=False)
         for justify in ("right", "right", "left", "left"):
             table.add_column(justify=justify)
@@ -252,5 +271,10 @@ def _print_demand(demand: Demand, as_json: bool) -> None:
             if count:
                 table.add_row(f"{count:,}", f"{count / space.tokens:.1%}", cause, f"it {words}")
         Console().print(Text(f"{_title(space)}: {space.tokens:,} tokens"), table)
-    for warning in split_warnings(demand):
+    if rest := spaces[NAMESPACES_SHOWN:]:
+        print(f"And {len(rest):,} more; --namespace chooses one, and --json has all.")
+    warnings = split_warnings(demand)
+    for warning in warnings[:NAMES_SHOWN]:
         print(f"{warning}.")
+    if len(warnings) > NAMES_SHOWN:
+        print(f"And {len(warnings) - NAMES_SHOWN:,} more share nothing; --json has all.")

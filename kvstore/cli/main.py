@@ -19,7 +19,7 @@ from kvstore.cli.drain import drain_command
 from kvstore.cli.explain import explain_command
 from kvstore.cli.forget import forget_command
 from kvstore.cli.hold import hold_command
-from kvstore.cli.master import master_command, stat_command
+from kvstore.cli.master import master_command
 from kvstore.cli.model_demo import DemoCommand
 from kvstore.cli.mooncake import mooncake_command
 from kvstore.cli.node import HELP as NODE_HELP
@@ -29,6 +29,7 @@ from kvstore.cli.replay import demo_command, replay_command, trace_app
 from kvstore.cli.sessions import sessions_command
 from kvstore.cli.sim import sim_app
 from kvstore.cli.ssd import ssd_app
+from kvstore.cli.stat import stat_command
 from kvstore.cli.tenants import namespaces_app, tenants_app
 
 
@@ -72,7 +73,7 @@ app.command(
 )(node_command)
 app.command(name="hold", short_help="Hold a node's DRAM while it restarts.")(hold_command)
 app.command(name="master", short_help="Serve a cluster's node map and index.")(master_command)
-app.command(name="stat", short_help="Show a cluster's nodes, usage and hit ratio.")(stat_command)
+app.command(name="stat", short_help="Show a cluster's health, savings and nodes.")(stat_command)
 app.command(name="explain", short_help="Say why matches miss.")(explain_command)
 app.command(name="plan", short_help="Show what more memory would buy.")(plan_command)
 app.command(name="drain", short_help="Move a node's blocks to the other nodes.")(drain_command)

@@ -1,50 +1,25 @@
-"""`kvstore master` and `kvstore stat`: serving a cluster's map and index, and looking at them."""
+"""`kvstore master`: serving a cluster's map and index."""
 
 from __future__ import annotations
 
 import os
 import sys
-import time
-from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.console import Group
-from rich.live import Live
-from rich.table import Table
 
-from kvstore import _core
-from kvstore.cli.address import AsArgument, Connect, store_address
-from kvstore.cli.explain import (
-    demand_at,
-    demand_fields,
-    hit_ratio_fields,
-    split_warnings,
-    summary_lines,
-)
 from kvstore.cli.shared import (
     ClusterToken,
-    Json,
     Metrics,
     StopOnEof,
-    counted,
     exits,
-    note,
-    print_json,
-    print_table,
 )
-from kvstore.cli.tenants import call, masters_trouble, tenants_table
-from kvstore.config import parse_token, size_text
-from kvstore.demand import Demand, duration_text, period_text, policy_text
-from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import ETCD_PREFIX, GRPC_PORT, PORT, REPAIR_S, STRIKE_OFF_S, SUSPECT_S
-from kvstore.node.options import PORT as NODE_PORT
 
 if TYPE_CHECKING:
     from kvstore.master.etcd_client import EtcdUser
-
-STAT_TIMEOUT_S: Final = 2
 
 
 def master_command(
@@ -203,155 +178,3 @@ def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> 
             "--etcd-user NAME and --etcd-password-file PATH go together, and need --etcd"
         )
     return EtcdUser(name, password_file.absolute())
-
-
-def stat_command(
-    master: AsArgument = None,
-    connect: Connect = None,
-    token_file: ClusterToken = None,
-    watch: Annotated[
-        bool, typer.Option("--watch", help="Refresh each second, until Ctrl-C.")
-    ] = False,
-    as_json: Json = False,
-) -> None:
-    """Show the usage and the hit ratio of a cluster, or of one node.
-
-    \b
-    Examples:
-      kvstore stat
-      kvstore stat --connect 10.0.0.1:7500 --token-file token --watch
-      kvstore stat --connect 127.0.0.1:7400
-    """
-    with exits(as_json=as_json):
-        address, token = store_address(connect, master), parse_token(token_file)
-
-        def look() -> tuple[list[dict[str, Any]], dict[str, int]]:
-            try:
-                return _core.nodes_at(address, token, STAT_TIMEOUT_S * 10**9)
-            except NodeUnavailable as error:
-                raise NodeUnavailable(
-                    f"{error}; a node without a master is asked by its own address: "
-                    f"kvstore stat 127.0.0.1:{NODE_PORT}"
-                ) from None
-
-        def tenants() -> list[dict[str, Any]]:
-            try:
-                return list(call(address, token, {"do": "list"})["tenants"])
-            except InvalidArgument:  # A node, or a master of wire 1, knows none.
-                return []
-
-        def demand() -> Demand | None:
-            try:
-                return demand_at(address, token)
-            except NodeRefused:  # It is older than 0.3.
-                return None
-
-        nodes, sums = look()
-        asked = demand()
-        for warning in split_warnings(asked) if asked else ():
-            note(f"warning: {warning}")
-        for about, trouble in masters_trouble(address, token).items():
-            if trouble:
-                note(f"warning: {about}: {trouble}")
-        if as_json:
-            more = {"tenants": tenants(), "demand": asked and demand_fields(asked)}
-            ratio = hit_ratio_fields(asked) if asked else _older_hit_ratio(sums)
-            print_json({"nodes": nodes, **sums, **ratio, **more})
-            return
-        table = _with_tenants(_nodes_table(nodes, sums, None), sums, tenants(), asked)
-        if not watch:
-            print_table(table)
-            return
-        with Live(table, auto_refresh=False) as live:
-            while True:
-                time.sleep(1)
-                before = {node["number"]: node["requested"] for node in nodes}
-                nodes, sums = look()
-                live.update(
-                    _with_tenants(_nodes_table(nodes, sums, before), sums, tenants(), demand()),
-                    refresh=True,
-                )
-
-
-def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
-    """A server before 0.3 counts only the blocks that it was asked for, and found."""
-    ratio = sums["hits"] / sums["requested"] if sums["requested"] else None
-    return {"hit_ratio": ratio, "hit_ratio_period_s": None}
-
-
-def _with_tenants(
-    nodes: Table, sums: dict[str, int], tenants: list[dict[str, Any]], demand: Demand | None
-) -> Group:
-    named = any(each["tenant"] for each in tenants)
-    lines = summary_lines(demand) if demand else []
-    if demand is None and (ratio := _older_hit_ratio(sums)["hit_ratio"]) is not None:
-        lines = [f"hit ratio: {ratio:.1%} {period_text(0)}"]
-    if demand and (policy := policy_text(demand)):
-        lines.append(f"eviction: {policy}")
-    return Group(nodes, *lines, *(("", tenants_table(tenants)) if named else ()))
-
-
-def _nodes_table(
-    nodes: list[dict[str, Any]], sums: dict[str, int], before: dict[int, int] | None
-) -> Table:
-    """`before`: blocks asked for a second ago, by node."""
-    caption = counted(sums["keys"], "block") + ("" if sums["index_bytes"] else " in memory")
-    if sums["index_bytes"]:
-        caption += f" in an index of {size_text(sums['index_bytes'])}"
-    if short := sum(node["short_blocks"] for node in nodes):
-        caption += f"\n{counted(short, 'block is', 'blocks are')} short of replicas"
-    copied = sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]())
-    if copied:
-        reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())
-        caption += f"\ncopied between nodes: {reasons}"
-    if not nodes:
-        caption = "no node yet; kvstore node --listen HOST:PORT --master ADDRESS adds one"
-    table = Table(box=None, caption=caption, caption_justify="left")
-    table.add_column("node")
-    table.add_column("address", min_width=max((len(node["address"]) for node in nodes), default=0))
-    for title in (
-        "used",
-        "of",
-        "blocks",
-        "SSD",
-        "evicts at",
-        *(["asked/s"] if before else []),
-    ):
-        table.add_column(title, justify="right")
-    table.add_column("")
-    for node in sorted(nodes, key=lambda each: each["address"]):
-        asked = node["requested"]
-        table.add_row(
-            str(node["number"]),
-            node["address"],
-            size_text(node["used_bytes"]),
-            size_text(node["capacity_bytes"]),
-            f"{node['blocks']:,}",
-            {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
-            _age_text(node),
-            *([f"{asked - before.get(node['number'], asked):,}"] if before else []),
-            _state_text(node),
-        )
-    return table
-
-
-def _state_text(node: dict[str, Any]) -> str:
-    if node["restarting"]:
-        return "restarting"
-    if node["absent"]:
-        return "absent"
-    if node["suspect"] or node["draining"]:
-        return "suspect" if node["suspect"] else "draining"
-    if node["slow"]:
-        return "slow"
-    return "a disk is off" if node["disks_off"] and node["disk"] != "off" else ""
-
-
-def _age_text(node: dict[str, Any]) -> str:
-    """The eviction age, which is unbounded while the node has free space."""
-    age_s = node["eviction_age_s"]
-    if age_s is None:
-        return ""
-    if node["free_bytes"]:
-        return "has room"
-    return duration_text(age_s)

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.cli.address import Connect, store_address
-from kvstore.cli.explain import demand_at, hit_ratio_fields, hit_ratio_line
+from kvstore.cli.explain import demand_at, headline_fields, headline_lines
 from kvstore.cli.shared import (
     ClusterToken,
     Json,
@@ -154,10 +154,10 @@ def plan_command(
     if plan.doubt:
         note(f"warning: {plan.doubt}")
     if as_json:
-        print_json(_fields(plan, costs, cheapest) | (hit_ratio_fields(demand) if demand else {}))
+        print_json(_fields(plan, costs, cheapest) | (headline_fields(demand) if demand else {}))
         return
     if demand:
-        print(f"{hit_ratio_line(demand)}\nSimulated for each size:")
+        print(*headline_lines(demand), sep="\n")
     _print(plan, costs, cheapest)
 
 

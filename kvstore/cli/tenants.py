@@ -67,27 +67,6 @@ def each_master(masters: str) -> list[str]:
     return list(dict.fromkeys(each))
 
 
-def masters_trouble(masters: str, token: bytes) -> dict[str, str]:
-    """What is wrong with each master, or nothing. One of wire 1, or a node, is left out."""
-    found: dict[str, str] = {}
-    leads = False
-    for master in (each.strip() for each in masters.split(",")):
-        try:
-            standing = call(master, token, {"do": "list"})["master"]
-        except InvalidArgument:
-            continue
-        except KvstoreError as error:
-            found[master] = str(error)
-            continue
-        leads = leads or standing["leads"] or (standing["term"] > 0 and standing["state_up"])
-        found[master] = "another master hears more of the nodes" if standing["behind"] else ""
-        if not standing["state_up"]:
-            found[master] = "it cannot reach etcd, or write its --state"
-    if found and not leads:
-        found["leader"] = "none is known, so nothing is repaired or drained"
-    return found
-
-
 @tenants_app.command(name="list")
 def list_tenants(
     connect: ConnectMasters = None,
@@ -135,7 +114,7 @@ def token(
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
         if master is None and sys.stderr.isatty():  # A script may take both streams for the token.
-            note(f"This is the first token of {tenant}. If that was revoked, give --connect.")
+            note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 
 
 @tenants_app.command()
@@ -159,11 +138,11 @@ def revoke(
         if token_file is None:
             raise InvalidArgument("give --token-file with the cluster's token")
         master = store_address(connect, master, changes=True)
-        secret = parse_token(token_file)
+        secret, name = parse_token(token_file), plain(tenant)
         known = call(master, secret, {"do": "list"}, CHANGE_S)["tenants"]
         done = call(master, secret, {"do": "revoke", "tenant": check_tenant(tenant)}, CHANGE_S)
         if all(each["tenant"] != tenant for each in known):
-            note(f"kvstore: warning: {tenant} has neither blocks nor a quota; is the name right?")
+            note(f"kvstore: warning: {name} has neither blocks nor a quota; is the name right?")
         behind = [f"node {node}: {why}" for node, why in done["behind"].items()]
         if not done["settled"]:
             behind.append("perhaps others: the master has not heard from all nodes")
@@ -175,12 +154,10 @@ def revoke(
                 behind.append(f"master {each}: {error}")
         if behind:
             raise NodeUnavailable(
-                f"the revocation is stored, but the token of {tenant} may still work at these, "
+                f"the revocation is stored, but the token of {name} may still work at these, "
                 "until they are back or upgraded:\n  " + "\n  ".join(behind)
             )
-    print(
-        f"{tenant}: the token is revoked; kvstore tenants token --connect {master} prints the next"
-    )
+    print(f"{name}: the token is revoked; kvstore tenants token --connect {master} prints the next")
 
 
 def _bound(what: str) -> Any:
@@ -216,7 +193,7 @@ def quota(
     sizes = (
         f"{name} {'none' if most is None else size_text(most)}" for name, most in bounds.items()
     )
-    print(f"{tenant}: {', '.join(sizes)}")
+    print(f"{plain(tenant)}: {', '.join(sizes)}")
 
 
 def _size(text: str, name: str) -> int | None:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone
-from typing import TextIO
+from typing import Final, TextIO
+
+SESSION_LINES_MAX: Final = 20  # in one period
+SESSION_PERIOD_S: Final = 600.0
 
 
 class Log:
@@ -16,7 +19,21 @@ class Log:
     def __init__(self, stream: TextIO, form: str, program: str = "node") -> None:
         self._stream, self._program = stream, program
         self._as_json = form == "json"
-        self._start_s = time.monotonic()
+        self._start_s = self._period_began_s = time.monotonic()
+        self._session_lines = 0
+
+    def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
+        """Writes a server's events. Of a period's routine lines about sessions it writes the first
+        few, and counts the rest. Threads: one, which also calls it while nothing happens."""
+        if time.monotonic() - self._period_began_s >= SESSION_PERIOD_S:
+            if (rest := self._session_lines - SESSION_LINES_MAX) > 0:
+                self.write("info", "lines about sessions left out", {"count": rest})
+            self._period_began_s, self._session_lines = time.monotonic(), 0
+        for level, event, fields in events:
+            routine = level == "info" and event.startswith("session ")
+            self._session_lines += routine
+            if not routine or self._session_lines <= SESSION_LINES_MAX:
+                self.write(level, event, fields)
 
     def write(self, level: str, event: str, fields: Mapping[str, object]) -> None:
         """`fields` follow the event, in their order."""

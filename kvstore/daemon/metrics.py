@@ -22,6 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from kvstore.config import is_loopback, split_address
+from kvstore.daemon.health import Problem
 from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
@@ -99,6 +100,7 @@ TENANT_COUNTERS: Final = {
 HIT_TOKENS: Final = "Tokens that prefix matches have found"
 MISSED_TOKENS: Final = "Tokens that prefix matches have missed, by the first missing block's cause"
 UNREAD_TOKENS: Final = "Found tokens that clients could not read"
+PROMPT_TOKENS: Final = "Prompt tokens that an engine had, loaded from the store, or computed"
 PAGE_HEADERS: Final = [
     ("Content-Type", "text/html; charset=utf-8"),
     ("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'"),
@@ -263,6 +265,25 @@ def standing_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]
     )
 
 
+def health_figures(
+    problems: Sequence[Problem], nodes: Iterable[Mapping[str, Any]], failed_removals: int
+) -> Iterator[Metric]:
+    """A master's verdict, and what its clients complain of."""
+    yield GaugeMetricFamily("kvstore_healthy", "1: the verdict names no problem", not problems)
+    words = "1 for each problem of the verdict, with the daemon that has it"
+    family = GaugeMetricFamily("kvstore_health_problem", words, labels=["cause", "subject"])
+    for each in problems:
+        family.add_metric([each.cause, each.subject], 1)
+    yield family
+    words = "1: clients cannot reach the node, although it reports"
+    family = GaugeMetricFamily("kvstore_member_unreachable", words, labels=["node"])
+    for address, unreachable in {node["address"]: node["unreachable"] for node in nodes}.items():
+        family.add_metric([address], unreachable)
+    yield family
+    words = "Removals, clears, unpins and upserts that have failed at this master's clients"
+    yield CounterMetricFamily("kvstore_failed_removals", words, failed_removals)
+
+
 def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
     """By tenant and model, from the namespaces and tenants that a master lists."""
     for names, kind in ((TENANT_GAUGES, GaugeMetricFamily), (TENANT_COUNTERS, CounterMetricFamily)):
@@ -286,6 +307,7 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
 
 def demand_figures(demand: Demand) -> Iterator[Metric]:
     """Of a master's own matches, or of those of a node without a master."""
+    yield _sums("kvstore_prompt_tokens", PROMPT_TOKENS, ["source"], demand.prompt_tokens.items())
     yield _sums("kvstore_hit_tokens", HIT_TOKENS, ["tier"], demand.hit_tokens.items())
     yield _sums("kvstore_missed_tokens", MISSED_TOKENS, ["cause"], demand.missed_tokens.items())
     yield _sums("kvstore_unread_tokens", UNREAD_TOKENS, ["cause"], demand.unread_tokens.items())

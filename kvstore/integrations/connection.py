@@ -20,6 +20,7 @@ from kvstore.config import ConnectOptions
 from kvstore.demand import facts_spec
 from kvstore.errors import NodeRefused, NodeUnavailable
 from kvstore.integrations.capacity import Capacities
+from kvstore.spec import CHECK_MODEL
 from kvstore.types import Status, Statuses
 
 TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
@@ -46,7 +47,7 @@ class Connection:
 
     def probe(self) -> kvstore.Store:
         """A store for the time before the engine's namespace is known. Raises as `connect`."""
-        name = "kvstore connection check"
+        name = CHECK_MODEL
         return self.connect(kvstore.BlockSpec(name, tenant=self.tenant, block_bytes=None))
 
     def store_bytes(self) -> int:

@@ -17,6 +17,7 @@ from kvstore.config import show
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.master.cluster import Node, members
+from kvstore.master.health import HealthWatch
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import StateUnavailable
 from kvstore.master.tenants import POLL_S, Tenants
@@ -34,9 +35,15 @@ class Calls:
     """One master's."""
 
     def __init__(
-        self, master: _core.Master, leadership: Leadership, tenants: Tenants, log: Log
+        self,
+        master: _core.Master,
+        leadership: Leadership,
+        tenants: Tenants,
+        health: HealthWatch,
+        log: Log,
     ) -> None:
         self._master, self._leadership, self._tenants, self._log = master, leadership, tenants, log
+        self._health = health
 
     async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
         """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
@@ -56,6 +63,8 @@ class Calls:
             raise InvalidArgument(f"{OF_OPERATORS[verb]} with the cluster's token, not a tenant's")
         if verb == "list":
             return self._tenants.summary(tenant)
+        if verb == "health":
+            return self._health.answer()
         if verb == "unheard":  # This master cannot list the namespaces that only these nodes hold.
             silent = (
                 node for node in members(self._master) if node.suspect and node.state["keeps"]

@@ -2,6 +2,7 @@
 
 PREFIX/leader          the leader's address, under its lease; its create revision is the term
 PREFIX/masters/LEASE   how many nodes that master hears
+PREFIX/about/ADDRESS   a master's lease and version, as JSON; it outlives a crash, but not a stop
 PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
 PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
@@ -21,7 +22,8 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Any, Final
 
-from kvstore import _core
+from kvstore import __version__, _core
+from kvstore.daemon.health import MasterStanding
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
@@ -46,6 +48,13 @@ class EtcdState:
         self._refusal = ""  # as in `Synced`
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
+        self._address, self._strike_off_s = "", 0.0
+        self._introduced = ""  # with this lease
+        self._silent_since_s: dict[str, float] = {}
+
+    def introduce(self, address: str, strike_off_s: float) -> None:
+        """Lets the other masters list this one. It lists a silent one for `strike_off_s`."""
+        self._address, self._strike_off_s = address, strike_off_s
 
     def sync(self, nodes: int) -> Synced:
         """See `State`."""
@@ -63,6 +72,7 @@ class EtcdState:
         reads = [
             {"key": self._key("leader")},
             self._range("masters"),
+            self._range("about"),
             {"key": self._key("writes")},
             {"key": self._key("restores")},
             self._range("quotas"),
@@ -74,7 +84,7 @@ class EtcdState:
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        leader, masters, writes, restores, quotas, generations, versions, *roster = (
+        leader, masters, about, writes, restores, quotas, generations, versions, *roster = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
         if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
@@ -93,6 +103,7 @@ class EtcdState:
             with self._unless_full():
                 leader = self._stand_for_leader()
         leads = bool(leader) and leader[0].get("lease") == self._lease
+        others = self._list_masters(leader, masters, about) if self._address else ()
         if leads and behind:
             self.close()
         synced = Synced(
@@ -109,6 +120,7 @@ class EtcdState:
             roster=self._roster,
             leader=_value_in(leader[0]).decode(errors="replace") if leader else "",
             refusal=self._refusal,
+            other_masters=others,
         )
         self._revision, self._rewound, self._older = revision, False, False
         return synced
@@ -126,6 +138,34 @@ class EtcdState:
             line = {"key": self._key(f"masters/{self._lease}"), "value": _encoded(str(nodes))}
             self._post("kv/put", {**line, "lease": self._lease})
             self._published = (self._lease, nodes)
+
+    def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStanding, ...]:
+        """Returns the others, and keeps PREFIX/about up to date."""
+        heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
+        told = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
+        own = told.pop(self._address, {"lease": ""})["lease"]
+        if not self._refusal and (self._introduced != self._lease or own not in heard):
+            value = _encoded(json.dumps({"lease": self._lease, "version": __version__}))
+            with self._unless_full():
+                self._post("kv/put", {"key": self._key(f"about/{self._address}"), "value": value})
+                self._introduced = self._lease
+        names = {of["lease"]: (address, of["version"]) for address, of in told.items()}
+        others = []
+        for lease in heard.keys() - {self._lease}:
+            address, version = names.get(lease, (f"etcd lease {lease}", "before 0.5"))
+            role = "leader" if leader and leader[0].get("lease") == lease else "standby"
+            behind = not self._refusal and heard[lease] < max(heard.values())
+            others.append(MasterStanding(address, version, role, behind))
+        silent = [MasterStanding(*names[lease]) for lease in names.keys() - heard.keys()]
+        self._strike_off([each.address for each in silent])
+        return (*others, *silent)
+
+    def _strike_off(self, silent: list[str]) -> None:
+        now = time.monotonic()
+        self._silent_since_s = {each: self._silent_since_s.get(each, now) for each in silent}
+        for address, since_s in self._silent_since_s.items():
+            if now - since_s > self._strike_off_s:
+                self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:
         """Returns False if etcd has lost changes of the roster. It has a count of its own, since
@@ -221,6 +261,8 @@ class EtcdState:
         """See `State`."""
         if self._lease:
             self._post("lease/revoke", {"ID": self._lease})
+        if self._introduced:
+            self._post("kv/deleterange", {"key": self._key(f"about/{self._address}")})
 
     def _key(self, name: str) -> str:
         return _encoded(self._prefix + name)

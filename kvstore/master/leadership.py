@@ -13,6 +13,7 @@ from dataclasses import astuple, replace
 from typing import Any, TypeVar
 
 from kvstore import _core
+from kvstore.daemon.health import MasterStanding
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import members
@@ -38,6 +39,7 @@ class Leadership:
         self.synced = state is None  # at any time
         self.leader = ""  # as in `Synced`, at the last sync
         self.behind = False  # Another master hears more of the nodes.
+        self.other_masters: tuple[MasterStanding, ...] = ()  # None is known while etcd is away.
         if state is None:
             master.set_quotas({})
         else:
@@ -159,7 +161,12 @@ class Leadership:
 
     async def _read(self, state: State, ticket: int) -> None:
         nodes = sum(not node.suspect for node in members(self._master))
-        synced = await self._wait_for(state.sync, nodes)
+        try:
+            synced = await self._wait_for(state.sync, nodes)
+        except StateUnavailable:
+            self.other_masters = ()
+            raise
+        self.other_masters = synced.other_masters
         lost = self._lost_quotas
         if synced.rewound:
             lost.update(_lost_quotas(self.quotas, synced))

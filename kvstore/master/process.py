@@ -23,12 +23,20 @@ from grpc_reflection.v1alpha import reflection
 import kvstore.master.kvstore_pb2 as pb
 import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore import __version__, _core
-from kvstore.config import check_reach, connections_within_limit, is_loopback, parse_seconds
+from kvstore.config import (
+    check_reach,
+    connections_within_limit,
+    is_loopback,
+    is_wildcard,
+    parse_seconds,
+    split_address,
+)
 from kvstore.daemon.log import Log
 from kvstore.daemon.metrics import (
     Private,
     daemon_figures,
     demand_figures,
+    health_figures,
     refusal_figure,
     serving,
     standing_figures,
@@ -51,6 +59,7 @@ from kvstore.master.cluster import (
 )
 from kvstore.master.etcd import EtcdState
 from kvstore.master.etcd_client import EtcdClient, EtcdUser
+from kvstore.master.health import HealthWatch
 from kvstore.master.leadership import Leadership
 from kvstore.master.rising import RisingCounters
 from kvstore.master.service import Service
@@ -162,7 +171,8 @@ async def _run(
     master = _core.Master(
         secrets.randbits(64), *(int(min(limit, NEVER_S) * 1e9) for limit in limits)
     )
-    leadership = Leadership(_state_of(options), master, log)
+    state = _state_of(options)
+    leadership = Leadership(state, master, log)
     tenants, history = Tenants(master, leadership, log), History()
     service = Service(master, tenants)
     file = options.token_file
@@ -179,10 +189,14 @@ async def _run(
     )
     loop = asyncio.get_running_loop()
     loop.add_reader(server.event_fd(), _log_events, server, log)
-    calls = Calls(master, leadership, tenants, log)
+    addresses = server.addresses()
+    name = _own_name(addresses[0])
+    if isinstance(state, EtcdState):
+        state.introduce(name, options.strike_off_s)
+    watch = HealthWatch(master, leadership, name)
+    calls = Calls(master, leadership, tenants, watch, log)
     loop.add_reader(master.calls_fd(), _answer_calls, master, server, calls, set())
     syncing = asyncio.create_task(leadership.run(server.look_again))
-    addresses = server.addresses()
     face = await _serve_grpc(options, service, checks, addresses, log) if options.grpc else None
     if options.grpc and not (is_loopback(options.grpc) or checks or options.tls_client_ca):
         log.write("warning", "gRPC checks no caller", {"address": options.grpc})
@@ -202,6 +216,7 @@ async def _run(
         yield from demand_figures(demand(own=True))
         yield refusal_figure(server.counts()["refused"], access.refused)
         yield from standing_figures(*master.leadership()[:2], not leadership.trouble)
+        yield from health_figures(watch.problems, watch.nodes(), master.failed_removals())
 
     def private_figures() -> Iterator[Any]:
         summary = tenants.summary(own=True)
@@ -216,7 +231,8 @@ async def _run(
         matches, _ = server.latencies()["match"]
         asked = demand(own=False)
         saved = saved_tokens(asked.counted)
-        return Sample(now, asked.tokens, saved, read, put, min(ages, default=None), matches)
+        age_s = min(ages, default=None)
+        return Sample(now, asked.tokens, saved, asked.prompt_tokens, read, put, age_s, matches)
 
     def tick() -> None:
         if syncing.done():
@@ -225,6 +241,8 @@ async def _run(
             master.note_awake()
         for number, address in master.tick():
             log.write("warning", "node struck off", {"node": number, "address": address})
+        watch.tick()
+        log.write_events(())
         # The nodes' first reports bring all bytes that they have ever moved.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
@@ -234,12 +252,11 @@ async def _run(
         allows=lambda header: options.metrics_tenants or token.tenant_of(header) == "",
         read=lambda: iter(rising.adjust(private_figures())),
         page=lambda names: status_page(
-            master.members(),
+            watch,
             tenants.summary(),
             demand(own=False),
             history,
             names,
-            bool(options.etcd),
         ),
     )
     with serving(
@@ -261,6 +278,11 @@ async def _run(
         await face.stop(STOP_S)
     server.stop(int(STOP_S * 1e9))
     log.write("info", "stopped", {})
+
+
+def _own_name(address: str) -> str:
+    host, port = split_address(address, "listen")
+    return f"{socket.gethostname()}:{port}" if is_wildcard(host) else address
 
 
 def _state_of(options: MasterOptions) -> State | None:
@@ -312,8 +334,7 @@ def _look_for_eof(stopping: asyncio.Event) -> None:
 
 
 def _log_events(server: _core.Server, log: Log) -> None:
-    for level, event, fields in server.take_events():
-        log.write(level, event, fields)
+    log.write_events(server.take_events())
 
 
 async def _serve_grpc(

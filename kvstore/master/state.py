@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from kvstore.daemon.health import MasterStanding
 from kvstore.errors import InvalidArgument, KvstoreError
 
 FOR_EVER: Final = 2**63 - 1
@@ -63,6 +64,7 @@ class Synced:
     roster: dict[str, bytes] = field(default_factory=dict)  # all of it
     leader: str = ""  # its host and address, in etcd
     refusal: str = ""  # If the state has refused a write of this sync, it says why.
+    other_masters: tuple[MasterStanding, ...] = ()
 
 
 class State(Protocol):

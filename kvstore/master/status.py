@@ -9,12 +9,15 @@ from html import escape
 from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
-from kvstore import __version__, _core
+from kvstore import _core
 from kvstore.config import size_text
 from kvstore.daemon.charts import RATIO, Axis, Point, chart, from_zero
+from kvstore.daemon.health import Problem, by_cause, headline, node_state
 from kvstore.demand import (
     SENTENCES,
+    SOURCES,
     Demand,
+    Recent,
     difference_text,
     differences,
     duration_text,
@@ -22,19 +25,29 @@ from kvstore.demand import (
     misses_of,
     period_text,
     saved_tokens,
+    unsplit_text,
+    why_no_forecast,
 )
+from kvstore.master.health import HealthWatch
+from kvstore.text import NAMES_SHOWN, ROWS_SHOWN, listed
 
 SAMPLE_S: Final = 2.0
 SAMPLES: Final = 300
-SPLITS_SHOWN: Final = 5
 STYLE: Final = """
 body { font: 14px/1.4 system-ui, sans-serif; margin: 24px auto; max-width: 1100px; padding: 0 16px;
   color: #1d2430; background: #fff }
 h1 { font-size: 20px; margin: 0 } h2 { font-size: 15px; margin: 22px 0 6px }
 p, th, figcaption { color: #5b6575 } p { margin: 4px 0 } .bad { color: #b3261e }
 table { border-collapse: collapse; width: 100% } th { text-align: left; font-weight: 500 }
-td, th { padding: 4px 12px 4px 0; border-bottom: 1px solid #e3e6eb; overflow-wrap: anywhere }
-meter { width: 90px; margin-right: 8px } section { display: flex; flex-wrap: wrap; gap: 24px }
+td, th { padding: 4px 12px 4px 0; border-bottom: 1px solid #e3e6eb }
+.list { overflow-x: auto; white-space: nowrap } p { overflow-wrap: anywhere }
+.names { white-space: normal; overflow-wrap: anywhere; width: max-content; max-width: 18em }
+header { padding: 12px 16px; border-left: 5px solid #1a7f37; background: #eaf7ee }
+header.sick { border-color: #b3261e; background: #fdf0ef } header span { display: inline-block }
+ol { margin: 0; padding-left: 20px } li { margin-top: 8px } li p { margin: 0; color: inherit }
+i { display: inline-block; width: 10px; height: 10px } .bar { display: flex; margin: 6px 0 }
+.store { background: #1f6feb } .engine { background: #c2570c } .computed { background: #c4cad4 }
+meter { width: 90px; margin-right: 8px } section { display: flex; flex-wrap: wrap; gap: 0 24px }
 figure { margin: 12px 0 0; flex: 1 1 420px; max-width: 538px } svg { width: 100% }
 article { flex: 1 1 300px } article > b { font-size: 26px }
 article td { border: 0; padding: 1px 8px 1px 0 }
@@ -49,6 +62,7 @@ class Sample(NamedTuple):
     time_s: float
     tokens: float
     saved_tokens: float
+    prompt_tokens: Mapping[str, int]  # by source
     read_bytes: float
     put_bytes: float
     age_s: float | None
@@ -75,63 +89,80 @@ class Html(str):
 
 
 def status_page(
-    nodes: Sequence[Mapping[str, Any]],
-    summary: Mapping[str, Any],
-    demand: Demand,
-    history: History,
-    names: bool,
-    has_etcd: bool,
+    watch: HealthWatch, summary: Mapping[str, Any], demand: Demand, history: History, names: bool
 ) -> str:
     """`summary` is that of `Tenants`. Without `names`, tenants are numbered and models left out."""
     hidden = "" if names else '<p>Names need <a href="/status?names">the cluster\'s token</a>.</p>'
+    masters = ((each.address, each.role, each.version) for each in watch.masters())
     return f"""<!doctype html><html lang=en><meta charset=utf-8><meta http-equiv=refresh content=5>
 <meta name=viewport content="width=device-width"><title>kvstore</title><style>{STYLE}</style>
-<h1>kvstore</h1>{_standing(summary["master"], has_etcd)}
-<section>{_saved(demand)}{_missed(demand)}{_twice(demand)}</section>{_splits(demand, names)}
+{_verdict(watch.problems)}
+<section>{_added(demand.recent)}{_hits(demand)}{_twice(demand)}</section>{_splits(demand, names)}
+<h2>Nodes</h2>{_nodes(watch.nodes())}
+<h2>Masters</h2>{_table(("address", "role", "version"), masters)}
 <section>{_charts(history.samples.copy())}</section>
-<h2>Nodes</h2>{_nodes(nodes)}
 <h2>Tenants</h2>{_tenants(summary, names)}{hidden}</html>"""
 
 
-def _standing(master: Mapping[str, Any], has_etcd: bool) -> str:
-    if master["leads"]:
-        role = f"leads in term {master['term']}" if has_etcd else "leads, without an election"
-    elif master["leader"] and master["state_up"]:
-        role = f"stands by. The leader is {master['leader']}, in term {master['term']}"
-    else:
-        role = "stands by, and knows of no leader"
-    state = "reach etcd" if has_etcd else "write its --state file"
-    trouble = f"<p class=bad>It cannot {state}, so clears and changes of quotas fail.</p>"
-    intro = escape(f"This master (version {__version__}) {role}.")
-    return f"<p>{intro}</p>{'' if master['state_up'] else trouble}"
+def _verdict(problems: Sequence[Problem]) -> str:
+    items = "".join(
+        f"<li><b>{_unbroken(sentence)}</b><p>{_unbroken(f'{first.cost} {first.remedy}')}</p></li>"
+        for sentence, first in by_cause(problems)
+    )
+    title = f"<h1>kvstore is {headline(problems)}</h1>"
+    if not problems:
+        return f"<header>{title}</header>"
+    return f"<header class=sick>{title}<ol>{items}</ol></header>"
 
 
-def _saved(demand: Demand) -> str:
+def _unbroken(text: str) -> str:
+    """A browser would break a host's name or a flag at a hyphen."""
+    words = escape(text).split(" ")
+    return " ".join(f"<span>{word}</span>" if "-" in word else word for word in words)
+
+
+def _added(recent: Recent) -> str:
+    body = f"<p>{unsplit_text(recent)}</p>" if recent.unsplit_tokens else ""
+    if shares := recent.shares:
+        bar = "".join(f'<i class={name} style="width:{of:.1%}"></i>' for name, of in shares.items())
+        rows = "".join(
+            f"<tr><td><b>{share:.1%}</b></td><td><i class={name}></i> "
+            f"{recent.prompt_tokens[name]:,} {SOURCES[name]}</td></tr>"
+            for name, share in shares.items()
+        )
+        body = (
+            f"<b>{shares['store']:.1%}</b> of prompt tokens {period_text(recent.period_s)}"
+            f"<div class=bar>{bar}</div><table>{rows}</table>{body}"
+        )
+    body = body or "<p>No prompt has come lately.</p>"
+    return f"<article><h2>What the store adds</h2>{body}</article>"
+
+
+def _hits(demand: Demand) -> str:
     if not demand.tokens:
         return "<article><h2>Hit ratio</h2><p>No prefix has been matched yet.</p></article>"
-    found, saved = demand.hit_tokens, saved_tokens(demand.counted)
-    share = found["ssd"] / max(1, sum(found.values()))
-    on_ssd = f" Of the found ones, {share:.0%} were on an SSD." if share else ""
-    return (
-        f"<article><h2>Hit ratio</h2><b>{demand.hit_ratio:.1%}</b> {period_text(demand.period_s)}"
-        f"<p>{saved:,} of {demand.tokens:,} prompt tokens needed no prefill.{on_ssd}</p></article>"
-    )
-
-
-def _missed(demand: Demand) -> str:
     rows = "".join(
         f"<tr><td><b>{count / demand.tokens:.1%}</b></td><td>{SENTENCES[cause]}</td></tr>"
         for cause, count in misses_of(demand)
     )
-    body = f"<table>{rows}</table>" if rows else "<p>Nothing has missed.</p>"
-    return f"<article><h2>Why the rest missed</h2>{body}</article>"
+    found = demand.hit_tokens
+    share = found["ssd"] / max(1, sum(found.values()))
+    on_ssd = f" Of them, {share:.0%} were on an SSD." if share else ""
+    rest = f"<p>Why the rest missed:</p><table>{rows}</table>" if rows else ""
+    return (
+        f"<article><h2>Hit ratio</h2><b>{demand.hit_ratio:.1%}</b> {period_text(demand.period_s)}"
+        f"<p>The store had {saved_tokens(demand.counted):,} of {demand.tokens:,} tokens, including "
+        f"any that the engines had too.{on_ssd}</p>{rest}</article>"
+    )
 
 
 def _twice(demand: Demand) -> str:
     curve = demand.curve
     today, twice = curve.at(1), curve.at(2)
     body = "<p>The curve begins once matched blocks are stored.</p>"
-    if today and twice:
+    if today and (why := why_no_forecast(curve.window_s)):
+        body = f"<p>It is too early: {why}.</p>"
+    elif today and twice:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
         ratios = [(point.size_bytes, point.hit_ratio) for point in curve.points]
         early = "" if twice.filled else "<p>The traffic has not filled that size yet.</p>"
@@ -144,8 +175,8 @@ def _twice(demand: Demand) -> str:
 
 
 def _splits(demand: Demand, names: bool) -> str:
-    lines = []
-    for first, other in list(demand.split_models())[:SPLITS_SHOWN]:
+    lines, splits = [], list(demand.split_models())
+    for first, other in splits[:NAMES_SHOWN]:
         fields = differences(first.spec, other.spec)
         model = first.model if names else "one model"
         how = (
@@ -154,30 +185,49 @@ def _splits(demand: Demand, names: bool) -> str:
             else f"they differ in {', '.join(fields)}"
         )
         lines.append(f"<p class=bad>{escape(f'Engines of {model} share nothing: {how}.')}</p>")
-    return "".join(lines)
+    return "".join(lines) + _more(len(splits) - NAMES_SHOWN)
+
+
+def _more(count: int) -> str:
+    return f"<p>And {count:,} more.</p>" if count > 0 else ""
 
 
 def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
     def state(node: Mapping[str, Any]) -> str:
-        if node["suspect"] or node["disks_off"]:
-            return Html(
-                f"<span class=bad>{'suspect' if node['suspect'] else 'a disk is off'}</span>"
-            )
-        return "draining" if node["draining"] else "up"
+        word = node_state(node)
+        is_planned = word in ("up", "draining", "restarting")
+        return word if is_planned else Html(f"<span class=bad>{word}</span>")
+
+    def tiers(node: Mapping[str, Any]) -> tuple[str, str]:
+        if node["suspect"] or node["absent"]:  # Its last report says nothing of its room now.
+            return "", ""
+        ssd = _fill(node["disk_bytes"], node["disk_capacity_bytes"] or None, none="")
+        if node["disks_off"]:
+            ssd = Html(f"<span class=bad>{node['disks_off']} off</span>")
+        return _fill(node["used_bytes"], node["capacity_bytes"]), ssd
 
     rows = (
         (
             node["address"],
             state(node),
-            _fill(node["used_bytes"], node["capacity_bytes"]),
-            _fill(node["disk_bytes"], node["disk_capacity_bytes"] or None, none=""),
+            node["version"],
+            *tiers(node),
             f"{node['blocks']:,}",
             f"{node['short_blocks']:,}",
-            ", ".join(f"{size_text(n)} ({why})" for why, n in node["copied_bytes"].items() if n),
+            _wrapped([f"{size_text(n)} ({why})" for why, n in node["copied_bytes"].items() if n]),
         )
-        for node in nodes
+        for node in sorted(nodes, key=lambda each: (node_state(each) == "up", each["address"]))
     )
-    heads = ("address", "state", "DRAM", "SSD", "blocks in DRAM", "short of replicas", "copied")
+    heads = (
+        "address",
+        "state",
+        "version",
+        "DRAM",
+        "SSD",
+        "blocks in DRAM",
+        "short of replicas",
+        "copied",
+    )
     return _table(heads, rows) if nodes else "<p>No node has joined.</p>"
 
 
@@ -185,19 +235,28 @@ def _tenants(summary: Mapping[str, Any], names: bool) -> str:
     def models(tenant: str) -> str:
         own = {space["model"] for space in summary["namespaces"] if space["tenant"] == tenant}
         own.discard("")  # Nobody has named such a namespace since its node's start.
-        return ", ".join(sorted(own)) if names else str(len(own))
+        return _wrapped(sorted(own)) if names else str(len(own))
 
     rows = (
         (
-            (each["tenant"] if names else f"tenant {number}") if each["tenant"] else "(none)",
+            _wrapped([each["tenant"] if names else f"tenant {number}"])
+            if each["tenant"]
+            else "(none)",
             models(each["tenant"]),
             *(_fill(each[f"{kind}_bytes"], most) for kind, most in each["quota"].items()),
             "" if each["hit_ratio"] is None else f"{each['hit_ratio']:.1%}",
         )
-        for number, each in enumerate(summary["tenants"], 1)
+        for number, each in sorted(
+            enumerate(summary["tenants"], 1), key=lambda of: -of[1]["dram_bytes"]
+        )
     )
     heads = ("tenant", "models", "DRAM", "SSD", "pinned", "hit ratio")
     return _table(heads, rows) if summary["tenants"] else "<p>No block has been put.</p>"
+
+
+def _wrapped(names: Sequence[str]) -> str:
+    """No other cell breaks its line."""
+    return Html(f"<div class=names>{escape(listed(names))}</div>")
 
 
 def _fill(used: int, most: int | None, none: str = "0 B") -> str:
@@ -215,7 +274,9 @@ def _table(heads: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
         texts = (cell if isinstance(cell, Html) else escape(cell) for cell in cells)
         return "<tr>" + "".join(f"<{tag}>{text}</{tag}>" for text in texts) + "</tr>"
 
-    return f"<table>{line('th', heads)}{''.join(line('td', row) for row in rows)}</table>"
+    every = list(rows)
+    body = line("th", heads) + "".join(line("td", row) for row in every[:ROWS_SHOWN])
+    return f"<div class=list><table>{body}</table></div>{_more(len(every) - ROWS_SHOWN)}"
 
 
 def _size(num_bytes: float) -> str:
@@ -264,8 +325,12 @@ def _charts(samples: deque[Sample]) -> str:
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
         for share in (0.5, 0.99)
     )
+    title, lines = f"Hit ratio of each {SAMPLE_S:g} s", {"": ratios}
+    if shares := [(at, of) for at, a, b in steps if (of := _shares(a, b))]:
+        title = "Prompt tokens by source"
+        lines = {name: [(at, of[name]) for at, of in shares] for name in ("store", "engine")}
     return (
-        figure(f"Hit ratio of each {SAMPLE_S:g} s", RATIO, "{:.1%}".format, **{"": ratios})
+        figure(title, RATIO, "{:.1%}".format, **lines)
         + figure(
             "Throughput",
             2,
@@ -276,6 +341,11 @@ def _charts(samples: deque[Sample]) -> str:
         + figure("Eviction age of the full nodes", 10, duration_text, lowest=ages)
         + figure("Latency of matches here", 10, lambda s: f"{s * 1000:g} ms", p50=p50, p99=p99)
     )
+
+
+def _shares(earlier: Sample, later: Sample) -> dict[str, float]:
+    added = {of: max(0, later.prompt_tokens[of] - earlier.prompt_tokens[of]) for of in SOURCES}
+    return Recent(prompt_tokens=added).shares
 
 
 def _latency_s(earlier: Sample, later: Sample, share: float) -> float:

@@ -18,7 +18,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import Node, members
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
-from kvstore.spec import OWN_NAMESPACES, BlockSpec
+from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 
 POLL_S: Final = 0.02
 COUNTS: Final = (
@@ -44,14 +44,16 @@ class Tenants:
             if name not in uses and not nodes:
                 continue
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
+            spec = BlockSpec.describe(record)
             of_tools = name in OWN_NAMESPACES or record == b"look" or read_facts(record)
+            of_tools = of_tools or (model or spec.get("model", "").encode()) in OWN_MODELS
             if of_tools or tenant not in ("", owner.decode(errors="replace")):
                 continue
             labels = {
                 "tenant": owner.decode(errors="replace"),
                 "model": model.decode(errors="replace"),
             }
-            known = {"spec": BlockSpec.describe(record), "version": version, "nodes": nodes}
+            known = {"spec": spec, "version": version, "nodes": nodes}
             found.append({"id": name.hex(), **labels, **known, **counts})
         return found
 

@@ -37,6 +37,7 @@ from kvstore.daemon.systemd import notify_ready
 from kvstore.demand import demand_of
 from kvstore.errors import CannotListen, DiskUnavailable, NotEnoughMemory
 from kvstore.local import look_for_ucx, make_node
+from kvstore.node.disk_space import watching_space
 from kvstore.node.holders import Holder, close_all, holder_at, is_host_short_of_memory
 from kvstore.node.options import NodeOptions, numa_cpus
 from kvstore.spec import OWN_NAMESPACE
@@ -116,12 +117,16 @@ def run_node(
         }
         log.write("info", "listening", fields)
         figures = _core.Store(node, OWN_NAMESPACE, 1)  # to ask the node by, as a client does
-        with serving(
-            options.metrics,
-            lambda: _figures(server, figures, options.in_cluster),
-            lambda: node.failure() or (server.why_unready() if options.in_cluster else ""),
-            log=log,
-        ) as page:
+        watched = options.memory.ssd_folders if options.in_cluster else ()
+        with (
+            watching_space(watched, server.set_disks_full),
+            serving(
+                options.metrics,
+                lambda: _figures(server, figures, options.in_cluster),
+                lambda: node.failure() or (server.why_unready() if options.in_cluster else ""),
+                log=log,
+            ) as page,
+        ):
             if page is not None:
                 log.write("info", "metrics", {"page": f"http://{page}/metrics"})
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
@@ -330,8 +335,7 @@ def _drain(server: _core.Server, log: Log, within_s: float) -> None:
 
 
 def _log_events(server: _core.Server, log: Log) -> None:
-    for level, event, fields in server.take_events():
-        log.write(level, event, fields)
+    log.write_events(server.take_events())
     for level, words in _core.take_notices():
         log.write(level, "notice", {"says": words})
 

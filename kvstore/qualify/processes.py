@@ -14,6 +14,7 @@ from typing import Any, Final
 import kvstore
 from kvstore.errors import KvstoreError
 from kvstore.replay.processes import Child, running
+from kvstore.spec import DOCTOR_MODEL
 
 STEP_S: Final = 120.0
 
@@ -36,7 +37,7 @@ def populated_node(folder: Path, *flags: str) -> Iterator[str]:
     own = ("--listen=", f"--socket={folder}/node.sock", "--stop-on-eof")
     with running("node", folder, "kvstore", "node", *own, *flags) as node:
         address = _next_line(node, time.monotonic() + STEP_S).decode()
-        spec = kvstore.BlockSpec("kvstore doctor", block_bytes=None)
+        spec = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=None)
         with kvstore.connect(address, spec, timeout_s=STEP_S) as store:
             if not store.settle(STEP_S):
                 raise KvstoreError(f"the node has not populated its pool in {STEP_S:g} s")

@@ -10,6 +10,8 @@ import yaml
 from fake_host import Object
 from test_deploy import DEPLOY, need
 
+from kvstore.daemon import health
+
 [GROUP] = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"]
 STEP_MINUTES = 4
 BEFORE, DURING, AFTER = 6, 95, 60  # steps; a cause outlasts the longest window of a rule
@@ -46,6 +48,8 @@ CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
         f"kvstore_member_eviction_age_seconds{OF_NODE}": (3600, 60),
     },
 }
+for _name, _cause in health.CAUSES.items():
+    CAUSES.setdefault(_cause.alert, {f'kvstore_health_problem{{cause="{_name}"}}': (None, 1)})
 
 
 def promtool(folder: Path, series: dict[str, str], answers: list[Object]) -> None:
@@ -93,6 +97,10 @@ def test_an_alert_fires_alone_for_as_long_as_its_cause_and_then_resolves(
             answer("ALERTS", BEFORE + DURING + AFTER - 1, {}),
         ],
     )
+
+
+def test_each_cause_of_the_verdict_has_an_alert() -> None:
+    assert {of.alert for of in health.CAUSES.values()} <= {rule["alert"] for rule in GROUP["rules"]}
 
 
 def test_a_dead_target_is_ours_by_its_job_or_by_what_it_has_served(tmp_path: Path) -> None:

@@ -67,6 +67,7 @@ class _Tracked:
     pending: hits.PendingHits | None = None
     match: hits.Hits | None = None
     counted: bool = False  # the store has answered a match of it, and so has counted it
+    reported: bool = False  # the store has been told where its prompt's KV came from
     on_disk: int = 0  # of that match's hit
     asked_s: float = 0.0
     asked_at: int = 0  # the request's number of preemptions when the match began
@@ -535,8 +536,20 @@ class Scheduler:
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
         tracked.state = _State.RUNNING
+        if not tracked.reported:
+            self._report_prompt(tracked, first)
         if self.weights.encoder_outdated and tracked.request.mm_features:
             tracked.outdated = self._cache_outdated = True
+
+    def _report_prompt(self, tracked: _Tracked, first: int) -> None:
+        """At a request's first step, a failed load has been taken back already. What another
+        connector has loaded counts as the engine's."""
+        tracked.reported = True
+        if (store := self._link.store) is not None:
+            tokens = tracked.request.num_prompt_tokens
+            cached = min(first, tokens)
+            loaded = max(0, min(cached, tracked.loaded) - tracked.local)
+            store._native.count_prompts(cached - loaded, loaded, tokens - cached)
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
         """In a step with adapters, vLLM's CPU kernels apply one to the other requests too."""

@@ -114,3 +114,39 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over a tenth of the prompt tokens miss because young blocks were evicted. kvstore plan says what more memory would buy."
+      - alert: KvstoreNoNodes
+        expr: max by (subject) (kvstore_health_problem{cause="no_nodes"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node has joined the masters, so every prompt misses."
+      - alert: KvstoreNodeUnreachable
+        expr: max by (subject) (kvstore_health_problem{cause="node_unreachable"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients cannot reach the node {{ $labels.subject }}, which still reports. Check its --advertise and the firewall."
+      - alert: KvstoreRemovalsFail
+        expr: max by (subject) (kvstore_health_problem{cause="removals_failing"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Removals and upserts keep failing. kvstore stat names the cause. {{ $labels.subject }}"
+      - alert: KvstoreDiskFull
+        expr: max by (subject) (kvstore_health_problem{cause="disk_full"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The file system of an SSD folder of {{ $labels.subject }} is full. Free some space there."
+      - alert: KvstoreMasterSilent
+        expr: max by (subject) (kvstore_health_problem{cause="master_silent"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The master {{ $labels.subject }} has crashed or lost etcd, so there is one standby fewer."
+      - alert: KvstoreMixedVersions
+        expr: max by (subject) (kvstore_health_problem{cause="mixed_versions"}) == 1
+        for: 4h
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.subject }} runs another version than the rest. Finish the upgrade or the rollback."

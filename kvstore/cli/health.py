@@ -1,0 +1,118 @@
+"""Fetches the verdict on a store's health for `stat` and `doctor`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Final
+
+from kvstore import _core
+from kvstore.cli.tenants import ASK_S, call, each_master
+from kvstore.daemon.health import (
+    MasterStanding,
+    Problem,
+    diagnose,
+    problem,
+    ranked,
+    version_of_wire,
+)
+from kvstore.errors import InvalidArgument, KvstoreError
+
+_NOT_TOLD: Final = {"version": "", "unreachable": False, "disks_full": 0}
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """`nodes` and `sums` are those of `_core.nodes_at`. `servers` are the addresses that answer."""
+
+    problems: list[Problem]
+    masters: list[MasterStanding]
+    nodes: list[dict[str, Any]]
+    sums: dict[str, int]
+    servers: str
+
+    def fields(self) -> dict[str, Any]:
+        """For --json."""
+        return {"healthy": not self.problems, "problems": [asdict(each) for each in self.problems]}
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """A single node has no standing. It has no verdict either, nor has a master before 0.5."""
+
+    server: str
+    version: str
+    standing: MasterStanding | None = None
+    verdict: Mapping[str, Any] | None = None
+    leader: str = ""  # as an older master names it
+
+    @property
+    def authority(self) -> tuple[bool, ...]:
+        own = self.standing
+        if own is None:
+            return ()
+        return self.verdict is not None, own.role == "leader", own.state_up, not own.behind
+
+
+def health_at(servers: str, token: bytes) -> Health:
+    """The leader's verdict, and the masters that do not answer here. Raises KvstoreError if no
+    server answers."""
+    named = [servers] if "/" in servers else each_master(servers)
+    if len(named) == 1:  # In the main thread, Ctrl-C ends the wait.
+        results = [_ask(named[0], token)]
+    else:
+        with ThreadPoolExecutor(len(named)) as threads:
+            results = list(threads.map(lambda server: _ask(server, token), named))
+    errors = {at: of for at, of in zip(named, results, strict=True) if isinstance(of, KvstoreError)}
+    answers = [each for each in results if isinstance(each, _Answer)]
+    if not answers:
+        raise type(errors[named[0]])("; ".join(map(str, errors.values())))
+    answers.sort(key=lambda each: each.authority, reverse=True)
+    best, answering = answers[0], ",".join(each.server for each in answers)
+    nodes, sums = _core.nodes_at(answering, token, ASK_S * 10**9)
+    nodes = [node | _NOT_TOLD for node in nodes]
+    masters = [each.standing for each in answers if each.standing]
+    if best.verdict is not None:
+        nodes = [node | best.verdict["nodes"].get(node["address"], {}) for node in nodes]
+        problems = [Problem(**_known(Problem, each)) for each in best.verdict["problems"]]
+        problems += (problem("state_unavailable", of.address) for of in masters if not of.state_up)
+        masters = _masters_in(best.verdict)
+    else:
+        if not masters and not sums["index_bytes"]:
+            nodes = [node | {"version": best.version} for node in nodes]
+        if best.leader and all(each.role != "leader" for each in masters):
+            masters.append(MasterStanding(best.leader, role="leader"))
+        problems = diagnose(nodes, masters)
+    if masters:
+        problems += (problem("master_silent", at, str(error)) for at, error in errors.items())
+    return Health(ranked(problems), masters, nodes, sums, answering)
+
+
+def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
+    try:
+        wire = _core.DemandLink(server, token, ASK_S * 10**9).wire_version()
+        version = version_of_wire(wire)
+        try:
+            told = call(server, token, {"do": "health" if wire >= 5 else "list"})
+        except InvalidArgument:  # A node takes no calls, nor does a master of wire 1.
+            return _Answer(server, version)
+    except KvstoreError as error:
+        return error
+    if wire >= 5:
+        own = next(each for each in _masters_in(told) if each.address == told["address"])
+        return _Answer(server, version, own, told)
+    older = told["master"]
+    role = "leader" if older["leads"] else "standby"
+    own = MasterStanding(server, version, role, older["behind"], older["state_up"])
+    knows_leader = older["term"] > 0 and older["state_up"]
+    return _Answer(server, version, own, leader=older.get("leader", "another") * knows_leader)
+
+
+def _masters_in(verdict: Mapping[str, Any]) -> list[MasterStanding]:
+    return [MasterStanding(**_known(MasterStanding, each)) for each in verdict["masters"]]
+
+
+def _known(kind: type[Problem | MasterStanding], told: Mapping[str, Any]) -> dict[str, Any]:
+    """A later master may tell more fields."""
+    return {field.name: told[field.name] for field in fields(kind)}

@@ -1,0 +1,212 @@
+"""`kvstore stat`: whether a store is healthy, what it adds, and its daemons and tenants."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Annotated, Any, Final, NamedTuple
+
+import typer
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.padding import Padding
+from rich.table import Table
+from rich.text import Text
+
+from kvstore.cli.address import AsArgument, Connect, store_address
+from kvstore.cli.explain import (
+    demand_at,
+    demand_fields,
+    headline_fields,
+    split_warnings,
+    summary_lines,
+)
+from kvstore.cli.health import Health, health_at
+from kvstore.cli.shared import ClusterToken, Json, counted, exits, note, print_json, print_table
+from kvstore.cli.tenants import call, plain, tenants_table
+from kvstore.config import parse_token, size_text
+from kvstore.daemon.health import by_cause, headline, node_state
+from kvstore.demand import Demand, duration_text, period_text, policy_text
+from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
+from kvstore.node.options import PORT as NODE_PORT
+from kvstore.text import NAMES_SHOWN, ROWS_SHOWN
+
+EXIT_UNHEALTHY: Final = 1
+
+
+class _Look(NamedTuple):
+    health: Health
+    demand: Demand | None
+    tenants: list[dict[str, Any]]
+
+
+def stat_command(
+    master: AsArgument = None,
+    connect: Connect = None,
+    token_file: ClusterToken = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Refresh each second, until Ctrl-C.")
+    ] = False,
+    as_json: Json = False,
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check", help="Exit with 1 unless the store is healthy, and with 2 without an answer."
+        ),
+    ] = False,
+) -> None:
+    """Show whether a cluster or a node is healthy, what it adds to the engines' own caches, and
+    its usage.
+
+    \b
+    Examples:
+      kvstore stat
+      kvstore stat --check
+      kvstore stat --connect 10.0.0.1:7500 --token-file token --watch
+      kvstore stat --connect 127.0.0.1:7400
+    """
+    with exits(as_json=as_json):
+        if check and watch:
+            raise InvalidArgument("--check looks once, and --watch does not end; give one of them")
+        address, token = store_address(connect, master), parse_token(token_file)
+        look = _look(address, token)
+        if as_json:
+            _warn_of_splits(look.demand)
+            print_json(_fields(look))
+        elif watch:
+            _warn_of_splits(look.demand)
+            _watch(look, address, token)
+        else:
+            print_table(Group(*_parts(look, None)))
+            _warn_of_splits(look.demand)
+    if check and look.health.problems:
+        raise typer.Exit(EXIT_UNHEALTHY)
+
+
+def _look(address: str, token: bytes) -> _Look:
+    try:
+        health = health_at(address, token)
+    except NodeUnavailable as error:
+        raise NodeUnavailable(
+            f"{error}; a node without a master is asked by its own address: "
+            f"kvstore stat 127.0.0.1:{NODE_PORT}"
+        ) from None
+    try:
+        demand = demand_at(health.servers, token)
+    except NodeRefused:  # It is older than 0.3.
+        demand = None
+    tenants = call(health.servers, token, {"do": "list"})["tenants"] if health.masters else []
+    return _Look(health, demand, tenants)
+
+
+def _watch(look: _Look, address: str, token: bytes) -> None:
+    with Live(Group(*_parts(look, None)), auto_refresh=False) as live:
+        while True:
+            time.sleep(1)
+            before = {node["address"]: node["requested"] for node in look.health.nodes}
+            look = _look(address, token)
+            live.update(Group(*_parts(look, before)), refresh=True)
+
+
+def _warn_of_splits(demand: Demand | None) -> None:
+    warnings = split_warnings(demand) if demand else []
+    for warning in warnings[:NAMES_SHOWN]:
+        note(f"warning: {warning}")
+    if rest := warnings[NAMES_SHOWN:]:
+        note(f"warning: and {len(rest):,} more; kvstore explain --json has all")
+
+
+def _fields(look: _Look) -> dict[str, Any]:
+    health, demand, tenants = look
+    return {
+        "health": health.fields(),
+        "masters": [asdict(each) for each in health.masters],
+        "nodes": health.nodes,
+        **health.sums,
+        **(headline_fields(demand) if demand else _older_hit_ratio(health.sums)),
+        "tenants": tenants,
+        "demand": demand and demand_fields(demand),
+    }
+
+
+def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
+    """A server before 0.3 counts only the blocks that it was asked for, and found."""
+    ratio = sums["hits"] / sums["requested"] if sums["requested"] else None
+    return {"hit_ratio": ratio, "hit_ratio_period_s": None, "recent": None}
+
+
+def _parts(look: _Look, before: dict[str, int] | None) -> Iterator[RenderableType]:
+    health, demand, tenants = look
+    yield Text(headline(health.problems), "bold red" if health.problems else "bold green")
+    for number, (sentence, problem) in enumerate(by_cause(health.problems), 1):
+        yield plain(f"{number}. {sentence}")
+        yield Padding.indent(plain(f"{problem.cost} {problem.remedy}"), 3)
+    lines = summary_lines(demand) if demand else []
+    if demand is None and (ratio := _older_hit_ratio(health.sums)["hit_ratio"]) is not None:
+        lines = [f"hit ratio: {ratio:.1%} {period_text(0)}"]
+    if demand and (policy := policy_text(demand)):
+        lines.append(f"eviction: {policy}")
+    yield from map(Text, ["", *lines, ""] if lines else [""])
+    if health.masters:
+        masters = Table("master", "version", "role", box=None, pad_edge=False)
+        for each in health.masters:
+            masters.add_row(*map(plain, (each.address, each.version, each.role)))
+        yield from (masters, "")
+    if health.nodes:
+        yield _nodes_table(health.nodes, before)
+    yield from _totals(health.nodes, health.sums)
+    if any(each["tenant"] for each in tenants):
+        largest = sorted(tenants, key=lambda each: -each["dram_bytes"] - each["ssd_bytes"])
+        yield from ("", tenants_table(largest[:ROWS_SHOWN]))
+        if rest := largest[ROWS_SHOWN:]:
+            yield f"and {len(rest):,} more; kvstore tenants list has all"
+
+
+def _nodes_table(nodes: list[dict[str, Any]], before: dict[str, int] | None) -> Table:
+    """`before` has the blocks that each node had been asked for a second ago."""
+    table = Table("node", box=None, padding=(0, 1, 0, 0))
+    table.add_column("address", min_width=max(len(node["address"]) for node in nodes), no_wrap=True)
+    for title in ("used", "of", "blocks", "SSD", "evicts at", *(["asked/s"] if before else [])):
+        table.add_column(title, justify="right")
+    for title in ("version", "state"):
+        table.add_column(title, overflow="fold")
+    for node in sorted(nodes, key=lambda of: (node_state(of) == "up", of["address"]))[:ROWS_SHOWN]:
+        asked = node["requested"]
+        table.add_row(
+            str(node["number"]),
+            plain(node["address"]),
+            size_text(node["used_bytes"]),
+            size_text(node["capacity_bytes"]),
+            f"{node['blocks']:,}",
+            {"none": "", "off": "off", "on": size_text(node["disk_bytes"])}[node["disk"]],
+            _age_text(node),
+            *([f"{max(0, asked - before.get(node['address'], asked)):,}"] if before else []),
+            plain(node["version"]),
+            node_state(node),
+        )
+    return table
+
+
+def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
+    if not nodes:
+        yield "no node yet; kvstore node --listen HOST:PORT --master ADDRESS adds one"
+        return
+    if rest := nodes[ROWS_SHOWN:]:
+        yield f"and {len(rest):,} more; --json has all"
+    where = f"an index of {size_text(sums['index_bytes'])}" if sums["index_bytes"] else "memory"
+    yield f"{counted(sums['keys'], 'block')} in {where}"
+    if short := sum(node["short_blocks"] for node in nodes):
+        yield f"{counted(short, 'block is', 'blocks are')} short of replicas"
+    if copied := sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]()):
+        reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())
+        yield f"copied between nodes: {reasons}"
+
+
+def _age_text(node: dict[str, Any]) -> str:
+    """The eviction age. A full node has a little free space at times, which is no room."""
+    if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
+        return ""
+    has_room = node["free_bytes"] > node["capacity_bytes"] // 20
+    return "has room" if has_room else duration_text(node["eviction_age_s"])
