@@ -283,7 +283,7 @@ def trace_make(
       kvstore trace make my.jsonl.gz
       kvstore trace make tools.jsonl --seed 7 --requests 5000 --tool-share 0.6
     """
-    with exits(TOO_LARGE):
+    with exits("Try fewer --requests."):
         if not force and os.path.exists(out):
             raise InvalidArgument(f"{out} exists; --force overwrites it")
         shape = Workload(rate_per_s=rate, tool_share=tool_share, turns=turns)
@@ -309,7 +309,7 @@ def trace_stat(
     Example:
       kvstore trace stat my.jsonl.gz
     """
-    with exits(TOO_LARGE):
+    with exits():
         path = find_trace(trace, folder)
         read = open_trace(path, block_tokens, time_unit, rate, model)
         note_found(path, read)

@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +23,7 @@ from kvstore.config import POLICIES, parse_bytes
 from kvstore.errors import InvalidArgument, KvstoreError, NotEnoughMemory
 from kvstore.replay.replay import Percentiles
 
+OUT_OF_MEMORY: Final = "memory has run out; give this process more, or a smaller input"
 PIPE_COLUMNS: Final = 240
 EXIT_WRONG_BYTES: Final = 1
 EXIT_COULD_NOT_RUN: Final = 2
@@ -103,7 +105,11 @@ def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
         note("kvstore: interrupted")
         raise typer.Exit(EXIT_INTERRUPTED) from None
     except (NotEnoughMemory, MemoryError) as error:
-        note(f"kvstore: error: {error}" + (f"\n{too_large}" if too_large else ""))
+        traceback.clear_frames(error.__traceback__)  # Their variables hold the memory.
+        why = str(error) if isinstance(error, NotEnoughMemory) else OUT_OF_MEMORY
+        note(f"kvstore: error: {why}" + (f"\n{too_large}" if too_large else ""))
+        if as_json:
+            print_json({"error": why})
         raise typer.Exit(EXIT_COULD_NOT_RUN) from None
     except KvstoreError as error:
         note(f"kvstore: error: {error}")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kvstore.cli.shared import note, progress_bar
+from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.trace.reader import Trace, TraceOptions, load_trace
 from kvstore.replay.trace.rows import PROGRESS_STEPS
@@ -53,8 +55,12 @@ def open_trace(
     """Reads the file with a progress bar. Raises InvalidArgument."""
     files = None if model is None else ModelFiles(model)
     options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
-    with progress_bar("reading, %", PROGRESS_STEPS) as advance:
+    with progress_bar("reading, %", PROGRESS_STEPS) as advance, suppress(MemoryError):
         return load_trace(path, options, advance)
+    # Only here have the rows been freed, which leaves memory for a message.
+    raise InvalidArgument(
+        f"{path}: memory has run out while reading it; give this process more, or a part of it"
+    )
 
 
 def note_found(path: Path, trace: Trace) -> None:

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, astuple, dataclass, field, fields
 from typing import IO, Any, Final
 
@@ -55,7 +55,7 @@ class Task:
     index: int
     due_s: float | None
     input_length: int
-    hash_ids: tuple[int, ...]
+    hash_ids: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -18,5 +19,5 @@ class Request:
     timestamp_ms: int
     input_length: int
     output_length: int
-    hash_ids: tuple[int, ...]
+    hash_ids: Sequence[int]
     block_tokens: int = BLOCK_TOKENS

@@ -24,6 +24,7 @@ from kvstore.config import show
 from kvstore.errors import InvalidArgument
 from kvstore.replay.request import BLOCK_TOKENS as BLOCK_TOKENS
 from kvstore.replay.request import Request as Request
+from kvstore.replay.trace.chains import count_distinct
 from kvstore.replay.trace.reader import TraceOptions, load_trace
 
 REQUESTS_MAX: Final = 100_000_000  # of a made trace
@@ -51,13 +52,10 @@ def summarize(requests: Sequence[Request]) -> TraceSummary:
     """Counts a trace. Raises InvalidArgument if it has no request."""
     if not requests:
         raise InvalidArgument("a trace needs at least one request")
-    distinct: set[int] = set()
-    for request in requests:
-        distinct.update(request.hash_ids)
     return TraceSummary(
         requests=len(requests),
         blocks=sum(len(request.hash_ids) for request in requests),
-        distinct_blocks=len(distinct),
+        distinct_blocks=count_distinct([request.hash_ids for request in requests]),
         chain_blocks_max=max(len(request.hash_ids) for request in requests),
         input_tokens=sum(request.input_length for request in requests),
         output_tokens=sum(request.output_length for request in requests),

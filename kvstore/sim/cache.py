@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final, Protocol
@@ -135,10 +135,11 @@ class HitRatio:
     token_hit_ratio: float
 
 
-def replay_cache(
+def hit_blocks(
     trace: Sequence[Request], policy: str, capacity_blocks: int, *, ssd_share: float = 0
-) -> HitRatio:
-    """Replays a trace through one cache. 0 blocks: nothing is ever evicted.
+) -> list[int]:
+    """Replays a trace through one cache, and returns each request's hits. With 0 blocks nothing is
+    ever evicted.
 
     `ssd_share` is the share of the cache that is on SSD, where `adaptive` evicts further ahead.
     Raises InvalidArgument.
@@ -147,14 +148,21 @@ def replay_cache(
         raise InvalidArgument("a study needs requests, and capacities of 0 blocks or more")
     chains = [request.hash_ids for request in trace]
     cache = make_cache(policy, capacity_blocks or NEVER, chains, ssd_share)
-    hit_blocks = hit_tokens = 0
-    for request in trace:
-        hits, _ = cache.use(request.hash_ids, request.timestamp_ms - trace[0].timestamp_ms)
-        hit_blocks += hits
-        hit_tokens += min(hits * request.block_tokens, request.input_length)
-    return HitRatio(
-        policy,
-        capacity_blocks,
-        hit_blocks / sum(map(len, chains)),
-        hit_tokens / sum(request.input_length for request in trace),
-    )
+    start_ms = trace[0].timestamp_ms
+    return [cache.use(tuple(each.hash_ids), each.timestamp_ms - start_ms)[0] for each in trace]
+
+
+def token_share(trace: Sequence[Request], hits: Iterable[int]) -> float:
+    """The share of all prompt tokens that is in so many leading blocks of each request."""
+    pairs = zip(trace, hits, strict=True)
+    tokens = sum(min(blocks * each.block_tokens, each.input_length) for each, blocks in pairs)
+    return tokens / sum(request.input_length for request in trace)
+
+
+def replay_cache(
+    trace: Sequence[Request], policy: str, capacity_blocks: int, *, ssd_share: float = 0
+) -> HitRatio:
+    """The ratios of `hit_blocks`."""
+    hits = hit_blocks(trace, policy, capacity_blocks, ssd_share=ssd_share)
+    blocks = sum(len(request.hash_ids) for request in trace)
+    return HitRatio(policy, capacity_blocks, sum(hits) / blocks, token_share(trace, hits))

@@ -92,7 +92,7 @@ class _PrefillInstances:
 def requests_of(trace: Sequence[Request], speed: float = 1.0) -> list[Served]:
     """A trace as requests to serve; those of one tick are spread over it."""
     return [
-        Served(number, due_s, row.input_length, max(1, row.output_length), row.hash_ids)
+        Served(number, due_s, row.input_length, max(1, row.output_length), tuple(row.hash_ids))
         for number, (row, due_s) in enumerate(zip(trace, due_times_s(trace, speed), strict=True))
     ]
 

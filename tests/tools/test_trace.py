@@ -147,8 +147,6 @@ def test_gzip_is_recognised_without_its_suffix(tmp_path: Path) -> None:
         (b"[1, 2]\n", "JSON object"),
         (row_without("timestamp"), "timestamp is missing"),
         (row_without("input_length"), "input_length is missing"),
-        (row_without("output_length"), "output_length is missing"),
-        (row_without("hash_ids"), "hash_ids is missing"),
         (row_with(timestamp=-1), "timestamp must be a number"),
         (row_with(timestamp="01/02/2026 08:00"), "or a date such as"),
         (row_with(timestamp="2026-02-30 08:00:00"), "timestamp is no date"),

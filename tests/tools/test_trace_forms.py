@@ -19,7 +19,7 @@ from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.request import Request
 from kvstore.replay.trace import rows as file_rows
 from kvstore.replay.trace.reader import TraceOptions, load_trace
-from kvstore.replay.workload import write_trace
+from kvstore.replay.workload import summarize, write_trace
 
 # A prompt, another that shares its first block, and the next turn of the first.
 TRAFFIC = [
@@ -107,6 +107,31 @@ FORMS = {
     ),
     "token ids": each(lambda r, s: {"timestamp_s": s, "prompt_token_ids": tokens(r)}),
     "prompts": each(lambda r, s: {"timestamp": (UNIX_S + s) * 1e6, "input": text(r)}),
+    "a gateway": each(lambda r, s: {"time": UNIX_S + s, "body": json.dumps({"prompt": text(r)})}),
+    "a payload": each(lambda r, s: {"time": UNIX_S + s, "payload": {"prompt": [text(r)]}}),
+    "LLMServingSim": each(lambda r, s: {"arrival_time_ns": s * 1e9, "input_tok_ids": tokens(r)}),
+    "exponents": each(lambda r, _: blocks(r, timestamp=f"{r.timestamp_ms:.1E}")),
+    "spelt dates": [
+        blocks(TRAFFIC[0], timestamp="Thu, 01 Jan 2026 00:00:00 GMT"),
+        blocks(TRAFFIC[1], timestamp="1.1.2026 0:00:01,5"),
+        blocks(TRAFFIC[2], timestamp="12/31/2025 11:01 PM -0100"),
+    ],
+    "additions with timestamps": [
+        blocks(TRAFFIC[0], session_id="a", timestamp=0),
+        blocks(TRAFFIC[1], session_id="b", timestamp=1500),
+        {"session_id": "a", "timestamp": 60_000, "input_length": 30, "hash_ids": [8, 9]},
+    ],
+    "sessions of whole prompts": each(lambda r, s: blocks(r, timestamp=s * 1000, session_id="a")),
+    "a subagent on its conversation's clock": [
+        {
+            "block_size": 16,
+            "requests": [
+                agent_turn(TRAFFIC[0], 0),
+                {"t": 1, "type": "subagent", "requests": [agent_turn(TRAFFIC[1], 1.5)]},
+                agent_turn(TRAFFIC[2], 60),
+            ],
+        }
+    ],
     "batch": each(lambda r, s: {"created": UNIX_S + s, "body": {"prompt": text(r)}}),
 }
 
@@ -186,6 +211,7 @@ def test_blocks_have_equal_ids_exactly_if_their_prefixes_are_equal(load):
     for prompt, request in zip(prompts, trace.requests, strict=True):
         prefixes = [tuple(prompt[: end + 1]) for end in range(len(prompt))]
         assert request.hash_ids == tuple(numbers.setdefault(p, len(numbers)) for p in prefixes)
+    assert summarize(trace.requests).distinct_blocks == len(numbers)
 
 
 def test_a_written_trace_keeps_its_block_size(tmp_path):
@@ -229,6 +255,89 @@ def test_chats_are_the_same_in_each_form(load):
     assert chat[1].timestamp_ms == 60_000
     assert chat[1].hash_ids[:6] == chat[0].hash_ids[:6]
     assert "60 s apart" in forms[2].warnings[-1]
+
+
+def said(role, content, **more):
+    return {"role": role, "content": content, **more}
+
+
+RULES, QUESTION = "Be brief. " * 20, "Why? " * 30
+ASKED = [said("system", RULES), said("user", QUESTION)]
+CHAT = [*ASKED, said("assistant", "So. " * 30), said("user", "And? " * 30), said("assistant", "No")]
+HEADER = {"type": "text", "text": "x-anthropic-billing-header: cch=1;"}
+RESULT = {"type": "tool_result", "content": "7"}
+CALLED = [{"from": "function_call", "value": "f()"}, {"from": "observation", "value": "7"}]
+SAME_PROMPTS = {
+    "instructions": ([{"instructions": RULES, "input": QUESTION}], [ASKED]),
+    "Alpaca": (
+        [{"instruction": RULES, "input": QUESTION, "output": "So."}],
+        [[said("user", f"{RULES}\n{QUESTION}")]],
+    ),
+    "a dropped header": ([{"system": [HEADER, RULES], "messages": ASKED[1:]}], [ASKED]),
+    "a whole chat": ([{"messages": CHAT}], [ASKED, CHAT[:4]]),
+    "a row for each answer": ([{"messages": CHAT[:3]}, {"messages": CHAT}], [ASKED, CHAT[:4]]),
+    "ShareGPT's system": ([{"system": RULES, "conversations": CHAT[1:]}], [ASKED, CHAT[:4]]),
+    "ShareGPT's tools": (
+        [{"tools": RULES, "conversations": [ASKED[1], *CALLED]}],
+        [ASKED, [*ASKED, said("assistant", None, tool_calls=["f()"]), said("tool", "7")]],
+    ),
+    "cache_control": (
+        [{"messages": [said("user", [RESULT | {"cache_control": {"type": "ephemeral"}}])]}],
+        [[said("user", [RESULT])]],
+    ),
+}
+
+
+@pytest.mark.parametrize(("rows", "prompts"), SAME_PROMPTS.values(), ids=SAME_PROMPTS)
+def test_a_row_gives_the_prompts_that_an_engine_would_get(load, rows, prompts):
+    trace = load([*rows, *({"messages": each} for each in prompts)], rate=1e-3)
+    ids = [request.hash_ids for request in trace.requests]
+    assert ids[: len(prompts)] == ids[len(prompts) :]
+    assert "left out" not in "".join(trace.warnings)
+
+
+def test_an_answer_that_a_request_has_begun_is_part_of_its_one_prompt(load):
+    assert len(load([{"messages": CHAT, "max_tokens": 9}], rate=1).requests) == 1
+
+
+def test_only_equal_salts_share(load):
+    rows = [{"messages": ASKED, "cache_salt": salt} for salt in "aba"]
+    first, other, again = (request.hash_ids for request in load(rows, rate=1).requests)
+    assert (first == again, set(first) & set(other)) == (True, set())
+
+
+def test_a_row_without_ids_shares_nothing(load):
+    trace = load([{"timestamp": 0, "input_length": 20}] * 2 + FORMS["ms"])
+    assert [request.hash_ids for request in trace.requests[:3]] == [(0, 1), (2, 3), (4, 5, 6)]
+    assert "share nothing" in trace.warnings[0]
+
+
+def test_unknown_fields_are_named_and_neutral_ones_are_not(load):
+    row = {"messages": [said("user", "a", reasoning="b")], "documents": ["c"], SECRET: 1}
+    (*_, warning) = load([row | {"temperature": 1, "id": "7", "suffix": None}], rate=1).warnings
+    assert warning.endswith("may shape the prompt: documents, (an unusual name), reasoning")
+
+
+def test_an_id_takes_about_8_bytes_while_it_is_read_and_none_afterwards(tmp_path):
+    turns = [{"t": n, "in": 1600 * n, "out": 0, "hash_ids": [*range(100 * n)]} for n in (9, 10, 11)]
+    (tmp_path / "log").write_text(lines([{"hash_id_scope": "global", "requests": turns}] * 100))
+    tracemalloc.start()
+    try:
+        trace = load_trace(tmp_path / "log")
+        kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    ids = summarize(trace.requests).blocks
+    assert (kept_bytes < ids, peak_bytes < 12 * ids) == (True, True)
+
+
+@pytest.mark.parametrize("command", ["trace stat", "plan --token-bytes 1KiB", "replay"])
+def test_a_lack_of_memory_is_named_without_a_flag(load, tmp_path, command):
+    load(FORMS["ms"])
+    with mock.patch("kvstore.cli.traces.load_trace", side_effect=MemoryError):
+        done = CliRunner().invoke(app, [*command.split(), str(tmp_path / "trace")])
+    assert (done.exit_code, " --" in done.output) == (2, False)
+    assert "memory has run out" in done.output
 
 
 def test_tools_and_images_are_part_of_a_prefix(load):
@@ -308,12 +417,12 @@ def test_fractions_of_a_millisecond_may_be_seconds(load):
         ([blocks(TRAFFIC[0], timestamp=46035.25)], {}, "a spreadsheet's days"),
         ("# a remark\n" + lines(FORMS["ms"]), {}, "remove what comes before line 2"),
         ("time;prompt\n60.000;a\n", {}, ":2: .* a fraction or thousands"),
-        ("time,prompt\n1.76723E+15,a\n", {}, ":2: time must be a plain number"),
+        ("time,prompt\n13/01/2026 8:00,a\n01/13/2026 8:00,a\n", {}, "day or month"),
         (f"time,prompt\n{SECRET},a\n", {}, ":2: time must be a plain number"),
         (f"time,prompt\n1,a,{SECRET}\n", {}, ":2: .* 3 cells"),
         (f'{{"prompt": "{SECRET}"\n{{}}', {}, ":2: not JSON .* from line 1"),
         ([{"messages": SECRET}], {}, "messages must be a list"),
-        ([{"prompt": [SECRET]}], {}, "prompt must be whole numbers"),
+        ([{"prompt": [1, SECRET]}], {}, "prompt must be whole numbers"),
         ([{"prompt": "a", "output_length": [SECRET]}], {}, "output_length must be"),
     ],
 )

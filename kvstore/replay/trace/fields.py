@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import json
 import re
-from datetime import datetime, timezone
+from array import array
+from datetime import datetime
 from typing import Any, Final
 
 from kvstore.config import show
+from kvstore.replay.trace.dates import EitherDate, read_date
 from kvstore.replay.trace.rows import Cell, Row
 
 NUMBER_MAX: Final = 1 << 53  # of tokens or milliseconds; from here on a float has lost digits
 TIME_MAX: Final = 1 << 63
-_NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40})(?:[eE]\+?(\d\d?))?)?\s*")
-_DATE: Final = re.compile(
-    r"(\d{4})[-/](\d\d)[-/](\d\d)[T ](\d\d:\d\d:\d\d)(?:[.,](\d+))? ?"
-    r"(?:Z|UTC|([+-]\d\d):?(\d\d)?)?"
-)
+_NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40}))?(?:[eE]([+-]?\d\d?))?\s*")
 _NO_PROMPT: Final = re.compile(r"[\d\s.,:/+\-TZEeAPM]{,40}")
 
 
@@ -66,40 +64,59 @@ def ids(row: Row, name: str) -> list[int]:
     return values
 
 
+def block_ids(row: Row, name: str) -> array[int]:
+    """The same in 8 bytes each. A wider id is replaced by a hash."""
+    values = ids(row, name)
+    try:
+        return array("q", values)
+    except OverflowError:
+        end = 1 << 63
+        return array("q", (of if -end <= of < end else hash(divmod(of, 1 << 60)) for of in values))
+
+
+def objects(row: Row, name: str) -> list[Row]:
+    """A list of JSON objects."""
+    values = nested(row[name])
+    if not isinstance(values, list) or not all(isinstance(each, dict) for each in values):
+        raise BadRow(f"{name} must be a list of objects")
+    return values
+
+
 def duration(row: Row, name: str) -> float:
     """A number of at least 0, in a unit that is not known yet."""
-    value = _number(row.get(name))
+    value = float(row[name]) if lacks_digits(row.get(name)) else _number(row.get(name))
     if not is_number(value) or not 0 <= value < TIME_MAX:
         raise BadRow(f"{name} must be a number >= 0, not {_shown(value)}")
     return float(value)
 
 
-def moment(row: Row, name: str) -> float | datetime:
-    """A number as `duration` reads it, or a date. One without a time zone is in UTC."""
-    value = _number(row[name])
-    if not isinstance(value, str):
+def moment(row: Row, name: str) -> float | datetime | EitherDate:
+    """A number as `duration` reads it, or a date."""
+    value = row[name]
+    if not isinstance(value, str) or _NUMBER.fullmatch(value):
         return duration(row, name)
-    if date := _DATE.fullmatch(value.strip()):
-        year, month, day, time, fraction, hours, minutes = date.groups("")
-        zone = f"{hours or '+00'}:{minutes or '00'}"
-        try:  # Python 3.10 reads only this spelling.
-            text = f"{year}-{month}-{day}T{time}.{fraction[:6]:0<6}{zone}"
-            return datetime.fromisoformat(text).astimezone(timezone.utc)
-        except (ValueError, OverflowError) as error:
-            raise BadRow(f"{name} is no date: {error}") from None
+    try:
+        if date := read_date(value):
+            return date
+    except (ValueError, OverflowError) as error:
+        raise BadRow(f"{name} is no date: {error}") from None
     raise BadRow(
         f"{name} must be a plain number, or a date such as 2026-01-31T08:00:00Z, "
         f"not {_shown(value)}"
     )
 
 
+def lacks_digits(value: Any) -> bool:
+    """Whether it is text such as 1.76E+15, which a spreadsheet may have rounded."""
+    found = _NUMBER.fullmatch(value) if isinstance(value, str) else None
+    return found is not None and int(found[2] or 0) > len(found[1] or "")
+
+
 def _number(value: Any) -> Any:
     """1024.0 and "1024" are 1024. What is no number stays as it is."""
     found = _NUMBER.fullmatch(value) if isinstance(value, str) else None
-    if found and int(found[2] or 0) <= len(
-        found[1] or ""
-    ):  # A spreadsheet's 1.76E+15 lacks digits.
-        value = float(value) if found[1] else int(value)
+    if found and not lacks_digits(value):
+        value = float(value) if found[1] or found[2] else int(value)
     whole = isinstance(value, float) and value.is_integer() and abs(value) < NUMBER_MAX
     return int(value) if whole else value
 

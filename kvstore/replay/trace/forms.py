@@ -2,31 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
 from kvstore.replay.trace import fields
+from kvstore.replay.trace.chats import PREAMBLE, Message, messages_of, question_of
+from kvstore.replay.trace.dates import EitherDate
 from kvstore.replay.trace.fields import BadRow, first_of, nested
-from kvstore.replay.trace.rows import NO_PREFIXES, Row
+from kvstore.replay.trace.rows import NO_PREFIXES, Cell, Row
 from kvstore.replay.trace.text import Tokens
+from kvstore.replay.trace.unread import Unread
 
 LOG_BLOCK_TOKENS: Final = 16  # vLLM's default
 BAILIAN_BLOCK_TOKENS: Final = 16
 
 BLOCK_FIELDS: Final = ("hash_ids", "keys", "requests")
-_TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids")
-_TEXT_FIELDS: Final = ("prompt", "text_input", "input", "text")
-PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, "messages", "conversations", *_TEXT_FIELDS)
-_ENVELOPES: Final = ("body", "request", "dialog")  # "body" is that of OpenAI's batch files.
+_TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids", "input_tok_ids")
+_CHAT_FIELDS: Final = ("messages", "conversations")
+_TEXT_FIELDS: Final = ("instruction", "prompt", "text_input", "input", "text")
+PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, *_CHAT_FIELDS, *_TEXT_FIELDS)
+_ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")  # from the outside in
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
+NO_PROMPT_FIELD: Final = f"{NO_PREFIXES}; a row needs one of {', '.join(PROMPT_FIELDS)}"
 
 _TIME_FIELDS: Final = {  # with the unit that the name implies
-    **{f"timestamp_{unit}": unit for unit in ("s", "ms", "us", "ns")},
-    **dict.fromkeys(("timestamp", "time", "created", "created_at"), ""),
+    **{
+        f"{name}_{of}": of
+        for name in ("timestamp", "arrival_time")
+        for of in ("s", "ms", "us", "ns")
+    },
+    **dict.fromkeys(("timestamp", "time", "created", "created_at", "arrival_time"), ""),
 }
-_SPEAKERS: Final = {"human": "user", "gpt": "assistant", "chatgpt": "assistant"}
+_OUTPUT_FIELDS: Final = ("output_length", "output_len", "output_toks")
+_REQUEST_FIELDS: Final = ("max_tokens", "max_completion_tokens", "continue_final_message")
+_ALWAYS_READ: Final = frozenset(
+    (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
+)
+# Ids have everything in them that any text of their row could add.
+_READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
+_READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
+_READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -37,148 +55,220 @@ class Turn:
     line: int = 0
     input_length: int
     output_length: int
-    ids: Sequence[int]  # Each names a block's content, or its whole prefix.
+    ids: Sequence[int] | None  # Each names a block's content or its prefix. None shares nothing.
     block_tokens: int = 0
     scope: int = 0  # Equal ids of different scopes are different blocks.
-    time: float | datetime | None = None
+    time: float | datetime | EitherDate | None = None
     unit: str = ""
     usual_unit: str = ""  # of the form, unless the times are Unix times
     session: str | None = None
     delay: float | None = None  # after the session's last turn
-    adds: bool = False  # It has only what is new since that turn and its answer.
+    adds: bool | None = False  # It has only what is new since that turn. None leaves that open.
 
 
 class Forms:
     """Reads the rows of one file. Prompts are cut into blocks of `block_tokens`, if it is given."""
 
-    def __init__(self, tokens: Tokens, block_tokens: int | None) -> None:
-        self._tokens = tokens
+    def __init__(
+        self, tokens: Tokens, block_tokens: int | None, warn: Callable[[str], None]
+    ) -> None:
+        self._tokens, self._warn = tokens, warn
         self._block_tokens = block_tokens or LOG_BLOCK_TOKENS
         self._first_field: str | None = None
+        self._first_model: Any = None
         self._rows = 0
+        self._scopes: dict[tuple[int, str], int] = {}
+        self._logged_chats: set[int] = set()  # a hash of each row that has ended with an answer
+        self.unread = Unread()
 
     def turns(self, row: Row) -> Iterator[Turn]:
         """The requests of a row, in order. Raises BadRow."""
         self._rows += 1
-        for name in _ENVELOPES:
-            if isinstance(inner := nested(row.get(name)), dict):
-                row = row | inner
+        row = _unwrapped(row)
         field = first_of(row, *PROMPT_FIELDS)
         if field and self._rows == 1 and fields.is_number(row[field]):
             field = None  # A column such as "input" may hold lengths.
+        if field is None and "input_length" in row:
+            field = "hash_ids"
         first = self._first_field = self._first_field or field
         if field is None or (field in BLOCK_FIELDS) != (first in BLOCK_FIELDS):
-            raise BadRow(f"{first} is missing" if first else NO_PREFIXES)
+            raise BadRow(f"{first} is missing" if first else NO_PROMPT_FIELD)
+        self._note_fields(row, field)
         if field == "requests":
-            yield from self._agent(row, row, 0.0)
-        elif field == "conversations":
-            yield from self._sharegpt(row)
+            turns = self._agent(row, row, 0.0)
+        elif field in BLOCK_FIELDS:
+            turns = iter([self._blocks(row, field)])
         else:
-            turn = _blocks(row, field) if field in BLOCK_FIELDS else self._logged(row, field)
-            yield _timed(turn, row)
+            turns = self._logged(row, field)
+        for turn in turns:
+            scope = turn.scope, str(row.get("cache_salt") or "")
+            turn.scope = self._scopes.setdefault(scope, len(self._scopes))
+            yield turn
+
+    def _note_fields(self, row: Row, field: str) -> None:
+        if field in BLOCK_FIELDS or field in _TOKEN_FIELDS:
+            self.unread.note(row, _READ_WITH_IDS)
+        else:
+            read = {field, "input"} if field == "instruction" else {field}
+            self.unread.note(row, _READ_WITH_TEXT | read)
+        self._first_model = self._first_model or row.get("model")
+        if row.get("model") and row["model"] != self._first_model:
+            self._warn("the rows name several models, but are taken to go to one")
 
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
-        """kv-cache-tester has a conversation in a row. A subagent's times count from its start."""
-        for row in _objects(agent, "requests"):
-            time_s = start_s + fields.duration(row, "t")
+        """kv-cache-tester has a conversation in a row. A subagent's times count from its own start
+        or from the conversation's: whichever puts its first request nearer to its start."""
+        rows = fields.objects(agent, "requests")
+        times_s = [fields.duration(row, "t") for row in rows]
+        origin_s = 0.0 if min(times_s, default=0) > start_s / 2 else start_s
+        for row, time_s in zip(rows, times_s, strict=True):
+            self.unread.note(row, _READ_OF_AGENTS)
             if "requests" in row:
-                yield from self._agent(whole, row, time_s)
+                yield from self._agent(whole, row, origin_s + time_s)
                 continue
             yield Turn(
                 form="kv-cache-tester's form",
                 input_length=fields.count(row, "in"),
                 output_length=fields.count(row, "out"),
-                ids=fields.ids(row, "hash_ids"),
+                ids=fields.block_ids(row, "hash_ids"),
                 block_tokens=_declared_block_tokens(whole),
                 scope=0 if whole.get("hash_id_scope") == "global" else self._rows,
-                time=time_s,
+                time=origin_s + time_s,
                 unit="s",
             )
 
-    def _sharegpt(self, row: Row) -> Iterator[Turn]:
-        """Each answer was a request, and so is a question that is left open."""
-        history: list[int] = []
-        asked, first = False, True
-        for message in [*_objects(row, "conversations"), None]:
-            role, tokens = "assistant", []
-            if message is not None:
-                if "value" not in message and "content" not in message:
-                    raise BadRow("a message of conversations has no value")
-                role = str(message.get("from", message.get("role")))
-                role = _SPEAKERS.get(role, role)
-                tokens = self._tokens.of_message(role, message.get("value", message.get("content")))
-            if role == "assistant" and asked:
-                opening = self._tokens.opening(role)
-                turn = self._cut("ShareGPT's form", history + opening, len(tokens[len(opening) :]))
-                turn = _timed(turn, row) if first else turn
-                turn.session, first = f"row {self._rows}", False
-                yield turn
-            history += tokens
-            asked = role != "assistant"
+    def _blocks(self, row: Row, field: str) -> Turn:
+        ids = nested(row.get(field))
+        if isinstance(ids, dict):
+            raise BadRow(f"{field} names passages of unknown lengths, not the blocks of a prefix")
+        if ids is None:
+            self._warn("rows without hash_ids are taken to share nothing")
+        tair, bailian = field == "keys", "chat_id" in row and "parent_chat_id" in row
+        length = "input_len" if tair else "input_length"
+        turn = Turn(
+            form="Tair's form" if tair else "Bailian's form" if bailian else "Mooncake's form",
+            input_length=fields.count(row, length),
+            output_length=_output_length(row),
+            ids=None if ids is None else fields.block_ids({field: ids}, field),
+            block_tokens=_declared_block_tokens(row) or BAILIAN_BLOCK_TOKENS * bailian,
+            usual_unit="s" if bailian else "ms",
+            adds=row.get("delay") is not None or (False if tair or bailian else None),
+        )
+        if turn.input_length == 0:
+            raise BadRow(f"{length} is 0: a request has at least one token")
+        return self._timed(turn, row)
 
-    def _logged(self, row: Row, field: str) -> Turn:
+    def _logged(self, row: Row, field: str) -> Iterator[Turn]:
         value = nested(row[field])
-        is_list = isinstance(value, list)
-        if field == "messages" or (is_list and value and isinstance(value[0], dict)):
-            preamble = [nested(row[name]) for name in ("tools", "system") if row.get(name)]
-            form, tokens = "OpenAI's chat form", self._tokens.of_chat(value, preamble)
-        elif field in _TOKEN_FIELDS or is_list:
-            form, tokens = "a log of token ids", fields.ids(row, field)
-        elif isinstance(row[field], str):
-            form, tokens = "a log of prompts", self._tokens.of_text(row[field])
+        first = value[0] if isinstance(value, list) and value else None
+        if field in _CHAT_FIELDS or isinstance(first, dict):
+            messages = messages_of(row, field, self.unread)
+            is_answered = bool(messages) and messages[-1].role == "assistant"
+            is_request = any(map(row.get, _REQUEST_FIELDS)) or row.get("message_mode") == "delta"
+            if field == "conversations" or (is_answered and not is_request):
+                yield from self._whole_chat(row, field, messages)
+                return
+            prompts = [("OpenAI's chat form", self._prompt_of(messages))]
+        elif isinstance(first, list | str) and not fields.is_number(first):  # It is a batch.
+            prompts = [self._prompt(row | {field: each}, field) for each in value]
         else:
-            raise BadRow(f"{field} must be text, token ids or messages")
-        length = first_of(row, "output_length", "output_len")
-        turn = self._cut(form, tokens, fields.count(row, length) if length else 0)
-        turn.adds = field == "text_input" or row.get("message_mode") == "delta"  # AIPerf's
-        return turn
+            prompts = [self._prompt(row, field)]
+        for form, tokens in prompts:
+            turn = self._turn(form, len(tokens), self._ids(tokens), _output_length(row))
+            turn.adds = field == "text_input" or row.get("message_mode") == "delta"  # AIPerf's
+            yield self._timed(turn, row)
 
-    def _cut(self, form: str, tokens: list[int], output_length: int) -> Turn:
+    def _prompt(self, row: Row, field: str) -> tuple[str, list[int]]:
+        """The form and the tokens of a prompt that is no list of messages."""
+        text = row[field]
+        if field in _TOKEN_FIELDS or isinstance(nested(text), list):
+            return "a log of token ids", fields.ids(row, field)
+        if not isinstance(text, str):
+            raise BadRow(f"{field} must be text, token ids or messages")
+        if field == "instruction":
+            question = f"{text}\n{row['input']}" if row.get("input") else text
+            return "Alpaca's form", self._prompt_of(question_of(row, question))
+        if any(map(row.get, PREAMBLE)):
+            return "a log of prompts", self._prompt_of(question_of(row, text))
+        return "a log of prompts", self._tokens.of_text(text)
+
+    def _prompt_of(self, messages: list[Message]) -> list[int]:
+        tokens = [token for message in messages for token in self._tokens.of_message(*message)]
+        continues = not messages or messages[-1].role == "assistant"
+        return tokens if continues else tokens + self._tokens.opening("assistant")
+
+    def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
+        """Each answer was a request, and so is a question that is left open. A log may have a row
+        for each answer, so a row of messages that continues another has only the later requests."""
+        form = "ShareGPT's form" if field == "conversations" else "whole chats"
+        size, opening = self._block_tokens, self._tokens.opening("assistant")
+        turns: list[Turn] = []
+        rest: list[int] = []  # the tokens after the history's whole blocks
+        whole, asked, so_far = array("q"), False, hash(str(row.get("cache_salt")))
+        for message in [*messages, None]:
+            tokens = []
+            if message is not None:
+                if so_far in self._logged_chats:
+                    turns.clear()
+                tokens = self._tokens.of_message(*message)
+                so_far = hash((so_far, *tokens))
+            answers = message is None or message.role == "assistant"
+            if answers and asked:
+                tail, answer = rest + opening, tokens[len(opening) :]
+                length = len(whole) * size + len(tail)
+                turns.append(self._turn(form, length, whole + self._ids(tail), len(answer)))
+            rest += tokens
+            end = len(rest) // size * size
+            whole += self._ids(rest[:end])
+            rest, asked = rest[end:], not answers
+        if field != "conversations":
+            self._logged_chats.add(so_far)
+        if turns:
+            self._timed(turns[0], row)
+        for turn in turns:
+            turn.session = f"row {self._rows}"
+        return turns
+
+    def _ids(self, tokens: list[int]) -> array[int]:
         size = self._block_tokens
-        return Turn(
-            form=form,
-            input_length=len(tokens),
-            output_length=output_length,
-            ids=[hash(tuple(tokens[at : at + size])) for at in range(0, len(tokens), size)],
-            block_tokens=size,
+        return array(
+            "q", [hash(tuple(tokens[at : at + size])) for at in range(0, len(tokens), size)]
         )
 
+    def _turn(self, form: str, input_length: int, ids: Sequence[int], output_length: int) -> Turn:
+        return Turn(
+            form=form,
+            input_length=input_length,
+            output_length=output_length,
+            ids=ids,
+            block_tokens=self._block_tokens,
+        )
 
-def _blocks(row: Row, field: str) -> Turn:
-    if isinstance(nested(row[field]), dict):
-        raise BadRow(f"{field} names passages of unknown lengths, not the blocks of a prefix")
-    tair, bailian = field == "keys", "chat_id" in row and "parent_chat_id" in row
-    lengths = ("input_len", "output_len") if tair else ("input_length", "output_length")
-    turn = Turn(
-        form="Tair's form" if tair else "Bailian's form" if bailian else "Mooncake's form",
-        input_length=fields.count(row, lengths[0]),
-        output_length=fields.count(row, lengths[1]),
-        ids=fields.ids(row, field),
-        block_tokens=_declared_block_tokens(row) or BAILIAN_BLOCK_TOKENS * bailian,
-        usual_unit="s" if bailian else "ms",
-        adds=row.get("delay") is not None,
-    )
-    if turn.input_length == 0:
-        raise BadRow(f"{lengths[0]} is 0: a request has at least one token")
-    return turn
+    def _timed(self, turn: Turn, row: Row) -> Turn:
+        if name := first_of(row, *_TIME_FIELDS):
+            turn.time, turn.unit = fields.moment(row, name), _TIME_FIELDS[name]
+            if fields.lacks_digits(row[name]):
+                self._warn("times with an exponent may have been rounded when the file was saved")
+        if row.get("session_id") is not None:
+            turn.session = str(row["session_id"])
+        if row.get("delay") is not None:
+            turn.delay, turn.usual_unit = fields.duration(row, "delay"), "ms"
+        return turn
+
+
+def _unwrapped(row: Row) -> Row:
+    """A gateway or a batch file has the request inside the row, as an object or as its JSON."""
+    for name in _ENVELOPES:
+        value = row.get(name)
+        if isinstance(inner := nested(Cell(value) if isinstance(value, str) else value), dict):
+            row = row | {name: None} | inner
+    return row
+
+
+def _output_length(row: Row) -> int:
+    name = first_of(row, *_OUTPUT_FIELDS)
+    return fields.count(row, name) if name else 0
 
 
 def _declared_block_tokens(row: Row) -> int:
     return fields.count(row, "block_size") if row.get("block_size") is not None else 0
-
-
-def _timed(turn: Turn, row: Row) -> Turn:
-    if name := first_of(row, *_TIME_FIELDS):
-        turn.time, turn.unit = fields.moment(row, name), _TIME_FIELDS[name]
-    if row.get("session_id") is not None:
-        turn.session = str(row["session_id"])
-    if row.get("delay") is not None:
-        turn.delay, turn.usual_unit = fields.duration(row, "delay"), "ms"
-    return turn
-
-
-def _objects(row: Row, name: str) -> list[dict[str, Any]]:
-    values = nested(row[name])
-    if not isinstance(values, list) or not all(isinstance(each, dict) for each in values):
-        raise BadRow(f"{name} must be a list of objects")
-    return values

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.request import Request
-from kvstore.replay.trace.blocks import BLOCK_TOKENS_MAX, Chains, block_tokens_of
+from kvstore.replay.trace.blocks import BLOCK_TOKENS_MAX, block_tokens_of
+from kvstore.replay.trace.chains import Chains
 from kvstore.replay.trace.fields import BadRow
-from kvstore.replay.trace.forms import COLUMNS, Forms, Turn
+from kvstore.replay.trace.forms import COLUMNS, NO_PROMPT_FIELD, Forms, Turn
 from kvstore.replay.trace.rows import read_rows
 from kvstore.replay.trace.text import Tokens
 from kvstore.replay.trace.times import UNIT_MS, arrivals_ms
@@ -74,7 +75,7 @@ def load_trace(
 def _turns(
     name: str, options: TraceOptions, advance: Callable[[], None], warn: Callable[[str], None]
 ) -> list[Turn]:
-    forms, turns = Forms(Tokens(options.model, warn), options.block_tokens), []
+    forms, turns = Forms(Tokens(options.model, warn), options.block_tokens, warn), []
     for line, row in read_rows(name, COLUMNS, advance):
         try:
             found = [turn for turn in forms.turns(row) if turn.input_length]
@@ -89,4 +90,19 @@ def _turns(
         turns += found
     if not turns:
         raise InvalidArgument(f"{name}: empty trace: no row to replay")
+    if all(turn.ids is None for turn in turns):
+        raise InvalidArgument(f"{name}: {NO_PROMPT_FIELD}")
+    if unread := forms.unread.warning():
+        warn(unread)
+    _settle_additions(turns, warn)
     return turns
+
+
+def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
+    """Rows that do not say so only add to their session if none begins as another of it does."""
+    undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
+    heads = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]
+    if len({turn.session for turn in undecided}) < len(undecided) and len({*heads}) == len(heads):
+        warn("no two rows of a session begin alike, so each is taken to add to the one before")
+        for turn in undecided:
+            turn.adds = True

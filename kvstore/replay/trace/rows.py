@@ -23,9 +23,7 @@ PROGRESS_STEPS: Final = 100
 CHUNK_CHARS: Final = 1 << 16
 ROW_CHARS_MAX: Final = 128 << 20
 TITLE_LINES_MAX: Final = 20
-NO_PREFIXES: Final = (
-    "it has no block ids, token ids or prompts, so nothing tells which requests share a prefix"
-)
+NO_PREFIXES: Final = "none of its fields is known to tell which requests share a prefix"
 _VISIBLE: Final = re.compile(r"[^\s\ufeff]")  # Files that were joined keep their marks.
 _DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
 _EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")

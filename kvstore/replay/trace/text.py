@@ -35,32 +35,17 @@ class Tokens:
         """Without special tokens."""
         return self._encode(text.encode(errors="replace"))  # JSON may have lone surrogates.
 
-    def of_message(self, role: str, content: Any) -> list[int]:
-        """`content` is text, or a list of OpenAI's parts, or any other JSON."""
-        parts = content if isinstance(content, list) else [content]
+    def of_message(self, role: str, parts: list[Any]) -> list[int]:
+        """Each part is text, or any other JSON."""
         return self.opening(role) + self.of_text("".join(map(self._part, parts))) + _END
-
-    def of_chat(self, messages: Any, preamble: list[Any]) -> list[int]:
-        """The prompt that asks for the next answer. `preamble` has tools and instructions."""
-        if not isinstance(messages, list) or not all(isinstance(each, dict) for each in messages):
-            raise BadRow("messages must be a list of objects")
-        tokens = self.of_message("system", preamble) if preamble else []
-        for message in messages:
-            content = message.get("content") if "role" in message else message
-            parts = content if isinstance(content, list) else [content]
-            role = str(message.get("role", "tool"))
-            tokens += self.of_message(role, [*parts, message.get("tool_calls") or None])
-        return tokens + self.opening("assistant")
 
     def opening(self, role: str) -> list[int]:
         """How a message of that role begins."""
         return _BEGIN + self.of_text(role + "\n")
 
     def _part(self, part: Any) -> str:
-        if isinstance(part, dict) and isinstance(part.get("text"), str):
-            part = part["text"]
-        if part is None or isinstance(part, str):
-            return part or ""
+        if isinstance(part, str):
+            return part
         text = json.dumps(part, ensure_ascii=False, sort_keys=True)
         if not (isinstance(part, dict) and _MEDIA.search(str(part.get("type")))):
             return text

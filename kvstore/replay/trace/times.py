@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final
 
 from kvstore.errors import InvalidArgument
+from kvstore.replay.trace.dates import EitherDate
 from kvstore.replay.trace.fields import NUMBER_MAX
 from kvstore.replay.trace.forms import Turn
 
@@ -27,6 +28,7 @@ def arrivals_ms(
     timed = [turn for turn in turns if turn.time is not None]
     if timed and rate is not None:
         raise InvalidArgument(f"{name} has times of its own; leave out --rate")
+    _settle_dates(name, timed)
     scale_ms, words = _scale(name, timed, unit, warn) if timed else (0.0, "no times")
     arrivals: list[int] = []
     sessions: dict[str | None, float] = {}
@@ -34,7 +36,7 @@ def arrivals_ms(
     for turn in turns:
         if isinstance(turn.time, datetime):
             at_ms = turn.time.timestamp() * 1e3
-        elif turn.time is not None:
+        elif isinstance(turn.time, float):
             at_ms = turn.time * scale_ms
         elif turn.session in sessions and turn.delay is not None:
             at_ms = sessions[turn.session] + turn.delay * UNIT_MS[unit or "ms"]
@@ -54,6 +56,21 @@ def arrivals_ms(
     if any(turn.delay is not None for turn in turns):
         words += f", sessions with delays in {unit or 'ms'}"
     return arrivals, words
+
+
+def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
+    """Takes the one order of day and month in which all dates of the file exist."""
+    dated = [(turn, turn.time) for turn in timed if isinstance(turn.time, EitherDate)]
+    if not dated:
+        return
+    readings = {each for each in zip(*(dates for _, dates in dated), strict=True) if all(each)}
+    if len(readings) != 1:
+        raise InvalidArgument(
+            f"{name}:{dated[0][0].line}: the dates do not tell whether day or month comes first; "
+            "write a Unix time, or a date such as 2026-01-31T08:00:00Z"
+        )
+    for (turn, _), date in zip(dated, readings.pop(), strict=True):
+        turn.time = date
 
 
 def _scale(

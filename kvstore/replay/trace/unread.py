@@ -1,0 +1,50 @@
+"""The fields of a log that the reader has left out, so that no form is misread in silence.
+
+A field may shape the prompt unless it is listed here.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from kvstore.text import listed
+
+_NAMES_MAX: Final = 1000
+_NEUTRAL: Final = re.compile(
+    # These steer only the answer.
+    r"max_(completion_|output_|new_)?tokens|min_tokens|temperature|top_[pk]|min_p|n|best_of|seed|"
+    r"\w+_penalty|logit_bias|(top_)?logprobs|stop(_\w+)?|stream(_options)?|ignore_eos|echo|"
+    r"sampling_params|parallel_tool_calls|priority|service_tier|store|cache_control|"
+    # These describe the answer, or count what the row has anyway.
+    r"response|output(_\w+)?|completion|choices|usage|finish_reason|status(_code)?|label|weight|"
+    r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
+    r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count|"
+    # These say where the request came from.
+    r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
+    r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
+)
+
+
+class Unread:
+    """Of one file."""
+
+    def __init__(self) -> None:
+        self._names: dict[str, None] = {}
+
+    def note(self, fields: Mapping[str, Any], read: Collection[str]) -> None:
+        """`read` names those that the reader has taken into account."""
+        for name, value in fields.items():
+            if name in read or value in (None, "", [], {}) or _NEUTRAL.fullmatch(name[:100]):
+                continue
+            if len(self._names) < _NAMES_MAX and (name, value) != ("tool_choice", "auto"):
+                is_plain = re.fullmatch(
+                    r"[\w.@-]{1,40}", name, re.ASCII
+                )  # Else it may be a prompt.
+                self._names[name if is_plain else "(an unusual name)"] = None
+
+    def warning(self) -> str:
+        """Empty if all were read."""
+        names = listed(list(self._names))
+        return names and f"these fields are left out, although they may shape the prompt: {names}"
