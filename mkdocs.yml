@@ -50,6 +50,7 @@ nav:
           - Cluster: cluster.md
           - Deployment: deployment.md
           - Operations: operations.md
+          - Health: health.md
           - Security: SECURITY.md
           - Tenants: tenants.md
           - Restarts: restarts.md

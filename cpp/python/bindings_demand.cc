@@ -107,7 +107,7 @@ void count_prompts(Store& store, uint64_t engine, uint64_t loaded, uint64_t comp
   const Store::Call call(store);
   wire::Tally tally;
   tally.prompt_tokens = {engine, loaded, computed};
-  call->tally(std::move(tally));
+  without_gil_if(true, [&] { call.current().tally(std::move(tally)); });
 }
 
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {

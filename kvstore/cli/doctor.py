@@ -96,7 +96,7 @@ def verdict(node: NodeAddress) -> Iterator[Finding]:
     """The health of the store of --connect, as `kvstore stat` has it."""
     problems = health_at(node.address, node.token).problems
     if not problems:
-        yield Finding("health", "ok", "healthy")
+        yield Finding("health", "ok", "healthy, by what its daemons and clients report")
     for sentence, first in by_cause(problems):
         state: Literal["note", "broken"] = "note" if first.cause in STILL_WORKS else "broken"
         yield Finding("health", state, sentence, f"{first.cost} {first.remedy}")
@@ -315,8 +315,6 @@ def members(master: NodeAddress) -> Iterator[Finding]:
     except KvstoreError as error:
         yield Finding("nodes", "broken", str(error), "The master has stopped answering.")
         return
-    if not nodes:
-        yield Finding("nodes", "broken", "none has joined", "Start one: kvstore node --master ...")
     with ThreadPoolExecutor(MEMBERS_AT_ONCE) as threads:
         yield from threads.map(lambda node: member(node, master.token), nodes)
         spec = _own(PROBE_SPEC, master.token)

@@ -31,7 +31,7 @@ from kvstore.cli.tenants import each_master
 from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, note_found, open_trace
 from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
 from kvstore.daemon import charts
-from kvstore.demand import duration_text
+from kvstore.demand import duration_text, why_no_forecast
 from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.record import Recording
@@ -103,8 +103,17 @@ def plan_command(
     ] = None,
     plot: Annotated[Path | None, _option("FILE.svg", "Draw the curve into this file, too.")] = None,
     as_json: Json = False,
+    engine_cache: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="For a trace: the engines' own KV caches together. The plan then shows what the "
+            "store adds to them.",
+            show_default="their hits are included",
+        ),
+    ] = None,
 ) -> None:
-    """Show the hit ratio and the saved prefill for each size of the store, from a running cluster
+    """Show what the store adds to the engines' own caches at each size, from a running cluster
     or a trace. With your prices and prefill speed it names the cheapest size. With a trace,
     KVSTORE_ADDRESS is not read.
 
@@ -112,7 +121,7 @@ def plan_command(
     Examples:
       kvstore plan
       kvstore plan --dram-price 0.4 --gpu-price 2.5 --prefill-speed 8000
-      kvstore plan my.jsonl.gz --model Qwen/Qwen3-8B --dram 512GiB
+      kvstore plan my.jsonl.gz --model Qwen/Qwen3-8B --dram 512GiB --engine-cache 320GiB
       kvstore plan sharegpt.json --model Qwen/Qwen3-8B --dtype fp8 --rate 2
       kvstore plan my.jsonl.gz --token-bytes 128KiB --plot curve.svg
     """
@@ -123,10 +132,11 @@ def plan_command(
         demand = None
         if trace is None:
             given = (model, dtype, token_bytes, dram, ssd, policy, block_tokens, time_unit, rate)
-            if any(each is not None for each in given):
+            if any(each is not None for each in (*given, engine_cache)):
                 raise InvalidArgument(
                     "--model, --dtype, --token-bytes, --dram, --ssd, --policy, --block-tokens, "
-                    "--time-unit and --rate are for a trace; a running store knows its own"
+                    "--time-unit, --rate and --engine-cache are for a trace; a running store knows "
+                    "its own"
                 )
             demand = demand_at(store_address(connect or None), parse_token(token_file))
             plan = plan_of_store(demand, on_ssd=ssd_price is not None)
@@ -139,12 +149,15 @@ def plan_command(
             if policy not in (None, *POLICIES):
                 raise InvalidArgument(f"--policy {policy}; use one of {', '.join(POLICIES)}")
             today = _today(dram, ssd, on_ssd=on_ssd)
+            own = None if engine_cache is None else parse_bytes(engine_cache, "--engine-cache")
             path = find_trace(trace, None)
             read = open_trace(path, block_tokens, time_unit, rate, model)
             note_found(path, read)
-            plan = _replay(path.name, read.requests, policy or "lru", size, today, on_ssd=on_ssd)
+            plan = _replay(
+                path.name, read.requests, policy or "lru", size, today, own, on_ssd=on_ssd
+            )
         if prices is not None and plan.hourly_tokens is None:
-            raise InvalidArgument("all requests came at one time, so prefill has no monthly cost")
+            raise InvalidArgument(f"prefill has no monthly cost: {why_no_forecast(plan.period_s)}")
         costs = [
             prices.monthly_cost(size, plan.hourly_tokens or 0) for size in plan.sizes if prices
         ]
@@ -158,7 +171,13 @@ def plan_command(
         return
     if demand:
         print(*headline_lines(demand), sep="\n")
-    _print(plan, costs, cheapest)
+    if demand is None or plan.hourly_tokens is not None:  # A trace's hits are no forecast.
+        _print(plan, costs, cheapest)
+        if plan.sizes[0].store_share is None:
+            why = "they do not report them" if demand else "--engine-cache SIZE takes them out"
+            print(f"These figures include the engines' own hits; {why}.")
+    if why := why_no_forecast(plan.period_s):
+        print(f"Nothing is forecast: {why}.")
 
 
 def _prices(
@@ -194,6 +213,7 @@ def _replay(
     policy: str,
     model: ModelBytes,
     today: tuple[int, int],
+    engine_bytes: int | None,
     *,
     on_ssd: bool,
 ) -> Plan:
@@ -215,7 +235,15 @@ def _replay(
             "these prompts are short; a store with smaller blocks hits more than this plan says"
         )
     with progress_bar(title, len(sizes_for(rows, token_bytes, sum(today)))) as advance:
-        return plan_of_trace(rows, policy, token_bytes, today, on_ssd=on_ssd, advance=advance)
+        return plan_of_trace(
+            rows,
+            policy,
+            token_bytes,
+            today,
+            on_ssd=on_ssd,
+            engine_bytes=engine_bytes,
+            advance=advance,
+        )
 
 
 def _fields(plan: Plan, costs: list[float], cheapest: Size | None) -> dict[str, Any]:
@@ -223,10 +251,13 @@ def _fields(plan: Plan, costs: list[float], cheapest: Size | None) -> dict[str, 
     sizes = [
         asdict(size)
         | {"saved_hourly_tokens": plan.hourly_tokens and size.hit_ratio * plan.hourly_tokens}
+        | {"added_hourly_tokens": plan.hourly_tokens and size.added_share * plan.hourly_tokens}
+        | {"computed_share": size.computed_share}
         | {"monthly_cost": cost, "cheapest": size is cheapest}
         for size, cost in zip(plan.sizes, monthly, strict=True)
     ]
-    return {**asdict(plan), "sizes": sizes}
+    includes = plan.sizes[0].store_share is None
+    return {**asdict(plan), "sizes": sizes, "includes_engine_hits": includes}
 
 
 def _marks(size: Size, cheapest: Size | None) -> str:
@@ -242,35 +273,45 @@ def _count_text(count: float) -> str:
 
 def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
     has_ssd = any(size.ssd_bytes for size in plan.sizes)
-    heads = ["DRAM", *["SSD"] * has_ssd, "hits", "", "saved/h", *["cost"] * bool(costs)]
+    is_split, hourly = plan.sizes[0].store_share is not None, plan.hourly_tokens
+    heads = ["DRAM", *["SSD"] * has_ssd]
+    heads += ["engines", "store", "computed"] if is_split else ["hits", ""]
+    heads += ["saved/h"] * bool(hourly) + ["cost"] * bool(costs)
     heads += [plan.other_policy, ""] if plan.other_policy else [""]
     table = Table(box=None, padding=(0, 1, 0, 0))
     for head in heads:
         table.add_column(head, justify="right" if head else "left", no_wrap=True)
     for row, size in enumerate(plan.sizes):
+        added = f"{size.added_share:.1%}{' ' if size.filled else '+'}"
+        shares, other = [added, "#" * round(size.added_share * BAR_WIDTH)], size.other_hit_ratio
+        if is_split:
+            shares = [f"{size.engine_share:.1%}", added, f"{size.computed_share:.1%}"]
+            other = size.other_store_share
         table.add_row(
             size_text(size.dram_bytes),
             *[size_text(size.ssd_bytes) if size.ssd_bytes else ""] * has_ssd,
-            f"{size.hit_ratio:.1%}{' ' if size.filled else '+'}",
-            "#" * round(size.hit_ratio * BAR_WIDTH),
-            _count_text(size.hit_ratio * plan.hourly_tokens) if plan.hourly_tokens else "",
+            *shares,
+            *([_count_text(size.added_share * hourly)] if hourly else []),
             *([f"{costs[row]:,.0f}"] if costs else []),
-            *([f"{size.other_hit_ratio:.1%}"] if plan.other_policy else []),
+            *([f"{other:.1%}"] if plan.other_policy else []),
             _marks(size, cheapest),
         )
     Console().print(table)
-    print(
-        f"The policy is {plan.policy}, and a token takes {size_text(round(plan.token_bytes))}. "
-        "saved/h are the prompt tokens an hour that need no prefill, by the traffic of "
-        f"{duration_text(plan.period_s)}."
-    )
+    print(f"The policy is {plan.policy}, and a token takes {size_text(round(plan.token_bytes))}.")
+    if hourly:
+        print(
+            f"saved/h are the prompt tokens an hour that {'come from' if is_split else 'are in'} "
+            f"the store, simulated with the traffic of {duration_text(plan.period_s)}."
+        )
     if plan.other_policy:
         print(
-            f"The column {plan.other_policy} has the hits with that policy. "
+            f"The column {plan.other_policy} has the store's share with that policy. "
             f"Nodes take {NODE_POLICY} by default."
         )
     if not all(size.filled for size in plan.sizes):
         print("+: the traffic has not filled that size yet, so its hits may still rise.")
+    if not hourly:
+        return
     if cheapest is None:
         flags = f"--dram-price{', --ssd-price' * has_ssd}, --gpu-price and --prefill-speed"
         print(f"With {flags} it names the cheapest size.")
@@ -292,12 +333,13 @@ def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
     first_ssd = next((size for size in plan.sizes if size.ssd_bytes), None)
     if first_ssd is not None and first_ssd.dram_bytes >= totals[0]:
         marks.append((first_ssd.dram_bytes, "SSD from here"))
+    shown = "Hit ratio" if plan.sizes[0].store_share is None else "Share of tokens loaded"
     picture = charts.chart(
         charts.Axis(ticks[::-1], lambda size: size_text(int(size)), logarithmic=True),
         charts.RATIO,
-        [(size.total_bytes, size.hit_ratio) for size in plan.sizes],
+        [(size.total_bytes, size.added_share) for size in plan.sizes],
         marks=sorted(mark for mark in marks if mark[1]),
-        title=f"Hit ratio by the store's size, with {plan.policy}",
+        title=f"{shown} by the store's size, with {plan.policy}",
     )
     try:
         file.write_text(picture)

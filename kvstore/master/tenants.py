@@ -46,8 +46,8 @@ class Tenants:
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
             spec = BlockSpec.describe(record)
             of_tools = name in OWN_NAMESPACES or record == b"look" or read_facts(record)
-            of_tools = of_tools or (model or spec.get("model", "").encode()) in OWN_MODELS
-            if of_tools or tenant not in ("", owner.decode(errors="replace")):
+            is_probe = (model or spec.get("model", "").encode()) in OWN_MODELS
+            if of_tools or is_probe or tenant not in ("", owner.decode(errors="replace")):
                 continue
             labels = {
                 "tenant": owner.decode(errors="replace"),

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Final
 
 from kvstore.config import NODE_POLICY
-from kvstore.demand import NO_MATCHES, Demand
+from kvstore.demand import NO_MATCHES, Demand, why_no_forecast
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request, summarize
-from kvstore.sim.cache import replay_cache
+from kvstore.sim.cache import hit_blocks, token_share
 from kvstore.sim.model import ModelBytes
 
 GIB: Final = 1 << 30
@@ -33,6 +33,20 @@ class Size:
     today: bool = False
     filled: bool = True
     other_hit_ratio: float | None = None  # with `Plan.other_policy`
+    # The shares of the prompt tokens; None unless the engines' own hits are known.
+    engine_share: float | None = None
+    store_share: float | None = None
+    other_store_share: float | None = None
+
+    @property
+    def added_share(self) -> float:
+        """What the store adds, or without the engines' own hits the most that it can."""
+        return self.hit_ratio if self.store_share is None else self.store_share
+
+    @property
+    def computed_share(self) -> float:
+        """The prefill that is left."""
+        return max(0, 1 - (self.engine_share or 0) - self.added_share)
 
     @property
     def total_bytes(self) -> int:
@@ -42,7 +56,7 @@ class Size:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`hourly_tokens` are those of all prompts; None if the requests took no time."""
+    """`hourly_tokens` are those of all prompts; None if the traffic is too short for a forecast."""
 
     sizes: tuple[Size, ...]
     policy: str
@@ -69,10 +83,10 @@ class Prices:
                 raise InvalidArgument(f"--{name.replace('_', '-')} is {value}; it must be above 0")
 
     def monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """The memory, and the GPU time of the prefill that it does not save."""
+        """The memory, and the GPU time of the prefill that neither it nor an engine saves."""
         if size.ssd_bytes and self.ssd_price is None:
             raise InvalidArgument("these sizes have an SSD tier; give --ssd-price too")
-        gpus = hourly_tokens * (1 - size.hit_ratio) / self.prefill_speed / 3600
+        gpus = hourly_tokens * size.computed_share / self.prefill_speed / 3600
         memory = size.dram_bytes * self.dram_price + size.ssd_bytes * (self.ssd_price or 0)
         return memory / GIB + gpus * self.gpu_price * MONTH_HOURS
 
@@ -104,8 +118,31 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
         for point in curve.points
     )
     token_bytes = (curve.dram_bytes + curve.ssd_bytes) / max(1, curve.held_blocks) / block_tokens
-    hourly = curve.blocks * block_tokens / curve.window_s * 3600 if curve.window_s else None
+    hourly = _hourly(curve.blocks * block_tokens, curve.window_s)
+    sizes = _with_live_shares(sizes, demand)
     return Plan(sizes, curve.policy, token_bytes, hourly, curve.window_s, curve.doubt)
+
+
+def _hourly(tokens: float, period_s: float) -> float | None:
+    return None if why_no_forecast(period_s) else tokens / period_s * 3600
+
+
+def _with_live_shares(sizes: tuple[Size, ...], demand: Demand) -> tuple[Size, ...]:
+    """Today's shares are those that the engines have reported, lately if they are not idle. Another
+    size changes the store's by the hits that it gains or loses beyond the engines' own."""
+    recent = demand.recent
+    tokens = recent.prompt_tokens if recent.shares else demand.prompt_tokens
+    today = demand.curve.at(1)
+    if today is None or not any(tokens.values()):
+        return sizes
+    total = sum(tokens.values()) + recent.unsplit_tokens
+    engine, store = tokens["engine"] / total, (tokens["store"] + recent.unsplit_hit_tokens) / total
+
+    def share(size: Size) -> float:
+        gain = max(size.hit_ratio, engine) - max(today.hit_ratio, engine)
+        return max(0, min(store + gain, 1 - engine))
+
+    return tuple(replace(size, engine_share=engine, store_share=share(size)) for size in sizes)
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
@@ -116,21 +153,21 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
     return sorted({*halves, today_bytes} - {0})
 
 
-def _hit_ratio(
+def _hits(
     trace: Sequence[Request], policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
-) -> float:
+) -> list[int]:
     """An SSD tier counts at its size, and only adaptive steers it. A block that is hit keeps its
     copy there, so the DRAM adds only the blocks that are new."""
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
 
-    def replay(size: float) -> float:
+    def replay(size: float) -> list[int]:
         blocks = max(1, int(size) // (token_bytes * trace[0].block_tokens))
-        return replay_cache(trace, name, blocks, ssd_share=ssd_share).token_hit_ratio
+        return hit_blocks(trace, name, blocks, ssd_share=ssd_share)
 
     at_most = replay(dram_bytes + ssd_bytes)
-    in_both = at_most * min(dram_bytes, ssd_bytes)
+    in_both = token_share(trace, at_most) * min(dram_bytes, ssd_bytes)
     return replay(dram_bytes + ssd_bytes - in_both) if in_both else at_most
 
 
@@ -141,21 +178,28 @@ def plan_of_trace(
     today: tuple[int, int],
     *,
     on_ssd: bool,
+    engine_bytes: int | None = None,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
-    """`today` are the bytes of DRAM and of SSD, or zeros."""
+    """`today` are the bytes of DRAM and of SSD, or zeros. The engines' own caches count as one LRU
+    cache of `engine_bytes`, as if a router sent each request to the engine that has its prefix."""
+    own = None if engine_bytes is None else _hits(trace, "lru", token_bytes, engine_bytes, 0)
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
-        ratio, beside = (
-            _hit_ratio(trace, name, token_bytes, dram, ssd) for name in (policy, other)
-        )
-        sizes.append(Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside))
+        both = [_hits(trace, name, token_bytes, dram, ssd) for name in (policy, other)]
+        ratio, beside = (token_share(trace, hits) for hits in both)
+        size = Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside)
+        if own is not None:
+            engine = token_share(trace, own)
+            store, beside = (token_share(trace, map(max, own, hits)) - engine for hits in both)
+            size = replace(size, engine_share=engine, store_share=store, other_store_share=beside)
+        sizes.append(size)
         advance()
     summary = summarize(trace)
-    hourly = summary.input_tokens / summary.duration_ms * 3.6e6 if summary.duration_ms else None
     period_s = summary.duration_ms / 1000
+    hourly = _hourly(summary.input_tokens, period_s)
     return Plan(tuple(sizes), policy, token_bytes, hourly, period_s, other_policy=other)
 
 

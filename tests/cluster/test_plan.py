@@ -102,7 +102,7 @@ def cluster(pool, masters, nodes, mib, **options):
 
 
 @pytest.mark.slow
-def test_three_masters_have_one_curve_and_one_recording(tmp_path):
+def test_three_masters_have_one_curve_and_one_recording(tmp_path, set_timing):
     trace, file = chats(150, 2, 1200), tmp_path / "recorded.jsonl.gz"
     with Pool(tmp_path) as pool:
         addresses, stores = cluster(pool, 3, 2, 2)
@@ -120,6 +120,7 @@ def test_three_masters_have_one_curve_and_one_recording(tmp_path):
         for store in stores:
             assert_close(curve_after(store, trace), trace, 960)
         plan = json.loads(run("plan", "--connect", addresses[1], "--json"))
+        set_timing(recent_demand=1)
         assert "twice the memory" in run("stat", addresses[2])
     assert [size["dram_bytes"] // MIB for size in plan["sizes"] if size["today"]] == [4]
     assert plan["token_bytes"] == pytest.approx(4096 / 16, rel=0.15)
@@ -239,6 +240,27 @@ def test_a_traces_plan_beside_a_real_ssd_tier(tmp_path, trace_dir, name, request
     assert today == pytest.approx(hits / sum(len(each.hash_ids) for each in trace), abs=0.03)
 
 
+def test_a_plan_prices_only_what_the_store_adds_to_the_engines_caches(trace):
+    asked = ["plan", trace, "--token-bytes", "128KiB", *PRICES]
+    assert "include the engines' own hits" in run(*asked)
+    asked += ["--engine-cache", "16GiB"]
+    assert "include the engines' own hits" not in run(*asked)
+    plan = json.loads(run(*asked, "--json").splitlines()[-1])
+    small, large = plan["sizes"][-4], plan["sizes"][-2]  # These hold 8 and 32 of the 64 prompts.
+    assert (small["store_share"], small["added_hourly_tokens"]) == (0, 0)
+    shares = [large[f"{name}_share"] for name in ("engine", "store", "computed")]
+    assert shares == pytest.approx([0.25, 0.25, 0.5], abs=0.03)
+    saving = small["monthly_cost"] - 8 - (large["monthly_cost"] - 32)
+    assert saving == pytest.approx(8.192 * large["store_share"] * 2 * 730, rel=0.001)
+
+
+def test_a_plan_forecasts_nothing_from_a_few_seconds(tmp_path):
+    write_trace(tmp_path / "t.jsonl", chats(4, 1, 50))
+    asked = ["plan", tmp_path / "t.jsonl", "--token-bytes", "1KiB"]
+    assert "saved/h" not in run(*asked)
+    assert "a forecast needs 60 s" in run(*asked, *PRICES, code=2)
+
+
 def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):
     requests = make_trace(1, 800)
     write_trace(tmp_path / "t.jsonl", requests)
@@ -304,7 +326,7 @@ def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
 
 
 @pytest.mark.slow
-def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path):
+def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path, set_timing):
     trace = chats(20, 3, 600)
     with NodeProcess(tmp_path, policy="lru") as node:
         with kvstore.connect(node.address, SPEC, timeout_s=10, match_timeout_s=10) as store:
@@ -314,5 +336,6 @@ def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path):
                 store.remove(keys_of(request.hash_ids))
                 serve(store, keys_of(request.hash_ids))
             assert curve_after(store, trace).real_hit_ratio == pytest.approx(0.3, abs=0.05)
+        set_timing(recent_demand=1)
         assert "not to be trusted" in run("plan", "--connect", node.address)
         assert "not to be trusted" in run("stat", node.address)

@@ -45,7 +45,8 @@ def test_names_are_shown_only_with_the_clusters_token(tmp_path):
         assert "kvstore_index_keys" in fetch(f"{page}/")  # Only a browser gets the page there.
 
 
-def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
+def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path, set_timing):
+    set_timing(recent_demand=5)
     browser = shutil.which("chromium-headless-shell")
     if browser is None:
         pytest.skip("no browser is installed: apt install chromium-headless-shell")
@@ -64,7 +65,8 @@ def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path):
     assert not re.search("<(script|img|link)", shown)
     assert (shown.count("stroke-linecap"), shown.count("<meter")) == (6, 2)
     headings = re.findall("<h2>(.*?)</h2>", shown)[:3]
-    assert headings == ["Hit ratio", "Why the rest missed", "What twice the memory would give"]
+    assert headings == ["What the store adds", "Hit ratio", "What twice the memory would give"]
     assert {"50%", "today", "now"} <= set(re.findall(">([^<]*)</text>", shown))
     assert node.address in shown
+    assert "<h1>kvstore is healthy</h1>" in shown
     assert "1 MiB of 16 MiB" in shown

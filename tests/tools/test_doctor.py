@@ -84,7 +84,7 @@ def test_a_port_in_use_is_a_note() -> None:
 def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path: Path) -> None:
     with Pool(tmp_path) as pool, socket.socket() as nobody:
         master = NodeAddress(pool.master.address, b"")
-        assert [each.state for each in doctor.reach(master)] == ["ok", "broken"]  # It has no node.
+        assert [each.state for each in doctor.reach(master)] == ["broken", "ok"]  # It has no node.
         nobody.bind(("127.0.0.1", 0))
         nowhere = f"127.0.0.1:{nobody.getsockname()[1]}"
         good = pool.node("")
@@ -95,3 +95,10 @@ def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path:
         states = [found[f"node {address}"]["state"] for address in (good.address, nowhere)]
         assert (result.returncode, states) == (1, ["ok", "broken"])
         assert pool.store(good.address).usage().slots == 0
+
+
+def test_a_check_that_fails_is_a_finding_and_the_others_still_run(monkeypatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", "/no/such/folder")
+    found = {finding.about: finding for finding in doctor.examine(None, None)}
+    assert "/no/such/folder" in found["SSD tier"].found
+    assert (found["transports"].state, found["token"].state) == ("broken", "note")

@@ -1,0 +1,197 @@
+"""The verdict names each trouble of a real cluster and its daemon, and clears afterwards."""
+
+import itertools
+import json
+import random
+import resource
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from nodes import MIB, MasterProcess, NodeProcess, until
+from pool import Pool, put, read
+from releases import LATEST, package_of
+from test_misses import run
+from test_slow_nodes import DELAY_S, three_nodes
+from test_standby import Replicated
+from test_status import fetch, page_of
+
+import kvstore
+from kvstore.cli import doctor
+from kvstore.cli.health import health_at
+from kvstore.daemon.health import MasterStanding, by_cause, diagnose
+from kvstore.replay.processes import NodeAddress
+
+
+def problems(at):
+    return {(each.cause, each.subject) for each in health_at(at, b"").problems}
+
+
+def expect(at, *named, traffic=lambda: None):
+    """Waits until the verdict has these problems, or without any until it is healthy."""
+    began = time.monotonic()
+    while not ((found := problems(at)) >= set(named) and (named or not found)):
+        assert time.monotonic() - began < (30 if named else 120), found
+        traffic()
+        time.sleep(0.05)
+    print(f"{named or 'healthy'} after {time.monotonic() - began:.1f} s")
+
+
+def new_chains(store, blocks=1):
+    chains = itertools.count()
+    return lambda: put(store, next(chains), blocks)
+
+
+def test_problems_are_ranked_and_a_long_list_is_cut():
+    nodes = [{"address": f"n{n}", "suspect": n > 1, "disks_off": 1} for n in range(9)]
+    nodes[1] |= {"restarting": True}
+    found = diagnose(nodes, [MasterStanding("m", role="standby")])
+    assert [sentence for sentence, _ in by_cause(found)] == [
+        "No master leads.",
+        "A node does not report: n2, n3, n4, n5, n6 and 2 more.",
+        "A disk is off: n0.",
+    ]
+
+
+@pytest.mark.slow
+def test_every_tool_leads_with_a_silent_node(tmp_path):
+    with Pool(tmp_path, "--metrics", "127.0.0.1:0") as pool:
+        at = pool.master.address
+        expect(at, ("no_nodes", ""))
+        node = pool.node("")
+        with node.paused():
+            expect(at, ("node_silent", node.address))
+            shown = run("stat", at, "--check", code=1)
+            assert shown.startswith("not healthy: 1 problem\n1. A node does not report, for ")
+            assert "has room" not in shown
+            told = json.loads(run("stat", at, "--json"))
+            assert told["health"]["problems"][0]["for_s"] >= 3
+            assert {of["version"] for of in told["nodes"] + told["masters"]} == {
+                kvstore.__version__
+            }
+            assert "does not report" in next(doctor.examine(NodeAddress(at, b""), None)).found
+            assert "<h1>kvstore is not healthy" in fetch(f"{page_of(pool)}/status")
+            assert "kvstore_healthy 0" in fetch(f"{page_of(pool)}/metrics")
+        expect(at)
+        assert run("stat", at, "--check").startswith("healthy\n")
+
+
+@pytest.mark.long
+def test_the_leader_names_a_node_that_a_standbys_client_cannot_reach(tmp_path):
+    with Replicated(tmp_path, 2) as cluster:
+        relay, leader = three_nodes(cluster), cluster.leader()
+        (standby,) = set(cluster.masters) - {leader}
+        store = cluster.store(standby.address, timeout_s=2)
+
+        def remove():
+            with suppress(kvstore.NodeUnavailable):
+                store.remove(["a"])
+
+        expect(leader.address)
+        relay.freeze()
+        named = ((cause, relay.address) for cause in ("node_unreachable", "removals_failing"))
+        expect(leader.address, *named, traffic=remove)
+        relay.thaw()
+        expect(leader.address, traffic=remove)
+
+
+@pytest.mark.long
+def test_a_slow_node(tmp_path):
+    with Pool(tmp_path) as pool:
+        relay, traffic = three_nodes(pool), new_chains(pool.store())
+        relay.delay_s = DELAY_S
+        expect(pool.master.address, ("node_slow", relay.address), traffic=traffic)
+        relay.delay_s = 0
+        expect(pool.master.address, traffic=traffic)
+
+
+@pytest.mark.long
+def test_masters_and_etcd(tmp_path):
+    with Replicated(tmp_path, 2) as cluster:
+        cluster.node("")
+        first = cluster.leader()
+        (second,) = set(cluster.masters) - {first}
+        expect(second.address)
+        first.kill()
+        expect(second.address, ("master_silent", first.address))
+        first.start()
+        expect(cluster.address)
+        with cluster.etcd.paused():
+            away = (("state_unavailable", each.address) for each in cluster.masters)
+            expect(cluster.address, ("no_leader", ""), *away)
+        expect(cluster.address)
+        with NodeProcess(tmp_path, master=second.address) as node:
+            expect(cluster.address, ("master_behind", first.address))
+            assert node.stop() == 0
+        expect(cluster.address)
+        first.process.terminate()  # A master that is stopped on purpose is not missed.
+        until(lambda: len(health_at(second.address, b"").masters) == 1)
+        expect(second.address)
+
+
+@pytest.mark.long
+def test_a_full_file_system_and_a_disk_that_is_off(tmp_path):
+    (disk := tmp_path / "disk").mkdir()
+    mount = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=48m none "$0" && exec "$@"']
+    ssd = {"host": [*mount, str(disk)], "ssd": str(disk / "ssd"), "ssd_capacity": "32MiB"}
+    with Pool(tmp_path) as pool, NodeProcess(tmp_path, master=pool.master.address, **ssd) as node:
+        at, filler = pool.master.address, Path(f"/proc/{node.pid}/root{disk}/filler")
+        expect(at)
+        with pytest.raises(OSError, match="No space"):
+            filler.write_bytes(bytes(48 * MIB))
+        expect(at, ("disk_full", node.address))
+        filler.unlink()
+        expect(at)
+        # With this limit on its files' size, every write of the node fails.
+        before = resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+        expect(at, ("disk_off", node.address), traffic=new_chains(pool.store(), 16))
+        assert problems(node.address) == {("disk_off", node.address)}
+        assert "firewall" not in str([*doctor.reach(NodeAddress(at, b""))])
+        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, before)
+        expect(at)
+
+
+@pytest.mark.long
+def test_missing_replicas(tmp_path):
+    with Pool(tmp_path) as pool:
+        stays, leaves = pool.node("a"), pool.node("b")
+        assert put(pool.store(replicas=2), 1).replicas == 2
+        assert leaves.stop() == 0
+        expect(pool.master.address, ("replicas_missing", stays.address))
+        pool.node("c")
+        expect(pool.master.address)
+
+
+@pytest.mark.long
+def test_mixed_versions(tmp_path):
+    older = package_of(LATEST)
+    with Pool(tmp_path) as pool:
+        pool.node("a")
+        old = pool.node("b", package=older, by_command=True)
+        expect(pool.master.address, ("mixed_versions", old.address))
+        assert old.stop() == 0
+        expect(pool.master.address)
+        master = MasterProcess(tmp_path, package=older)
+        pool.callback(master.kill)
+        expect(master.address, ("no_nodes", ""))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_ten_minutes_of_traffic_through_full_tiers_give_no_complaint(tmp_path):
+    with Replicated(tmp_path, 2) as cluster:
+        for host in "abc":
+            cluster.node(host, ssd=str(tmp_path / host), ssd_capacity="64MiB")
+        stores = [cluster.store(each.address, replicas=2) for each in cluster.masters]
+        expect(cluster.address)
+        draw, end, complaints = random.Random(0), time.monotonic() + 600, []
+        while time.monotonic() < end:
+            for store in stores * 5:
+                read(store, chain := draw.randrange(300))
+                put(store, chain)
+                time.sleep(0.02)
+            stores[0].remove(["a"])
+            complaints += problems(cluster.address)
+        assert stores[0].demand().missed_tokens["evicted_ssd"] > 0
+        assert set(complaints) == set(), len(complaints)
