@@ -317,11 +317,13 @@ def why_no_forecast(period_s: float) -> str:
 
 
 def gain_text(demand: Demand) -> str:
-    """What twice the memory would add to the hit ratio, as "+4.2 points"; empty without a curve."""
+    """What twice the memory would add to today's hits and the engines' own, as "+4.2 points";
+    empty without a curve."""
     today, twice = demand.curve.at(1), demand.curve.at(2)
     if today is None or twice is None:
         return ""
-    return f"{100 * (twice.hit_ratio - today.hit_ratio):+.1f} points"
+    own = demand.recent.shares.get("engine", 0)
+    return f"{100 * (max(own, twice.hit_ratio) - max(own, today.hit_ratio)):+.1f} points"
 
 
 def policy_text(demand: Demand) -> str:

@@ -334,6 +334,8 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
         return Finding(about, "broken", "it is absent: it has stopped, or stays silent", advice)
     block, back = os.urandom(PROBE_BYTES), bytearray(PROBE_BYTES)
     advice = "Clients on this host cannot use it. Check its log, its --advertise and the firewall."
+    if node.get("suspect"):
+        advice = CAUSES["node_silent"].remedy
     try:
         with kvstore.connect(
             ",".join(node.get("paths", ())) or node["reached_at"],
@@ -485,5 +487,6 @@ def _print(findings: Sequence[Finding]) -> None:
         told = Text(finding.found)
         if finding.advice:
             told.append(f"\n{finding.advice}", style="dim")
-        table.add_row(Text(finding.state, style=STATES[finding.state]), Text(finding.about), told)
+        about = Text(finding.about.replace(",", ",\n"))  # A list breaks between its addresses.
+        table.add_row(Text(finding.state, style=STATES[finding.state]), about, told)
     Console().print(table)

@@ -77,6 +77,7 @@ def health_at(servers: str, token: bytes) -> Health:
         nodes = [node | best.verdict["nodes"].get(node["address"], {}) for node in nodes]
         problems = [Problem(**_known(Problem, each)) for each in best.verdict["problems"]]
         problems += (problem("state_unavailable", of.address) for of in masters if not of.state_up)
+        problems += (problem("master_behind", of.address) for of in masters if of.behind)
         masters = _masters_in(best.verdict)
     else:
         if not masters and not sums["index_bytes"]:

@@ -52,6 +52,7 @@ figure { margin: 12px 0 0; flex: 1 1 420px; max-width: 538px } svg { width: 100%
 article { flex: 1 1 300px } article > b { font-size: 26px }
 article td { border: 0; padding: 1px 8px 1px 0 }
 article td:first-child { white-space: nowrap; text-align: right; vertical-align: top; width: 1% }
+@media (max-width: 600px) { meter { display: none } }
 .first { color: #1f6feb } .second { color: #c2570c }
 """
 

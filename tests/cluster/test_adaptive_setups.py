@@ -50,7 +50,7 @@ def stat(pool, *flags):
 def assert_in_force(pool):
     demand = json.loads(stat(pool, "--json"))["demand"]
     assert (demand["policy_in_force"], demand["gain_over_lru"] > 0.05) == ("adaptive", True)
-    assert "eviction: adaptive, +" in stat(pool)
+    assert "eviction: adaptive (the prompts least likely to return go first), with +" in stat(pool)
     store = connect(pool)
     assert store.settle()
     store.audit()
@@ -139,7 +139,7 @@ def test_without_chains_the_tools_say_lru(pool):
     for number in range(20):
         keys = keys_of(range(100 * number, 100 * number + 60))
         assert store.put(keys, blocks_of(keys), chain=False).ok
-    assert "eviction: lru, until adaptive" in stat(pool)
+    assert "eviction: lru (the least recently used blocks go first); it changes" in stat(pool)
 
 
 def test_quotas_leave_no_memory_idle_beside_several_block_sizes(pool):

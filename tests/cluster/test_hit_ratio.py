@@ -4,6 +4,7 @@ import json
 import re
 import socket
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from test_status import fetch, page_of
 
 import kvstore
 from kvstore import _core
+from kvstore.daemon.health import MasterStanding, diagnose
 from kvstore.demand import CAUSES, UNREAD_CAUSES
 from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 from kvstore.master.status import History, status_page
@@ -206,7 +208,7 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
         for command in ("tenants", "namespaces"):
             assert "62.5%" in run(command, "list", "--connect", address)
         page = fetch(f"{page_of(pool)}/status")
-        assert re.findall(r"\d+\.\d%", page) == ["62.5%", "37.5%", "62.5%"]
+        assert re.findall(r"\d+\.\d%", page) == ["62.5%", "62.5%", "37.5%", "62.5%"]
         assert "62.5%</b> in the last" in page
         metrics = fetch(f"{page_of(pool)}/metrics")
         assert 'kvstore_unread_tokens_total{cause="vanished"} 96.0' in metrics
@@ -216,19 +218,21 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
 def test_the_page_names_the_leader_etcd_copies_and_what_is_beyond_a_quota():
     node = dict.fromkeys(("suspect", "disks_off", "draining", "blocks", "short_blocks"), 0)
     node |= dict.fromkeys(("used_bytes", "capacity_bytes", "disk_bytes", "disk_capacity_bytes"), 0)
-    node |= {"address": "n:1", "copied_bytes": {"repair": MIB, "drain": 0}}
+    node |= {"address": "n:1", "absent": False, "version": "0.5.0"}
+    node |= {"copied_bytes": {"repair": MIB, "drain": 0}}
     tenant = {"tenant": "bob", "quota": {"dram": MIB}, "dram_bytes": 2 * MIB, "hit_ratio": None}
     spaces = [{"tenant": "bob", "model": model} for model in ("", "qwen")]
     with kvstore.open(SPEC, dram=2 * MIB) as store:
         demand = store.demand()
 
-    def page(**master):
-        master = {"term": 7, "leads": False, "leader": "<b> m:1", "state_up": True} | master
-        summary = {"master": master, "tenants": [tenant], "namespaces": spaces}
-        return status_page([node], summary, demand, History(), names=True, has_etcd=True)
+    masters = [MasterStanding("<u> m:1", role="leader", state_up=False)]
+    problems = diagnose([node], masters)
+    watch = SimpleNamespace(problems=problems, nodes=lambda: [node], masters=lambda: masters)
+    summary = {"tenants": [tenant], "namespaces": spaces}
+    page = status_page(watch, summary, demand, History(), names=True)
 
-    assert "The leader is &lt;b&gt; m:1, in term 7" in page()
-    assert "<td>1 MiB (repair)</td>" in page()
-    assert "<td>qwen</td>" in page()
-    assert "<span class=bad>2 MiB of 1 MiB</span>" in page()
-    assert "knows of no leader.</p><p class=bad>It cannot reach etcd" in page(state_up=False)
+    assert "<td>&lt;u&gt; m:1</td><td>leader</td>" in page
+    assert ">1 MiB (repair)<" in page
+    assert ">qwen<" in page
+    assert "<span class=bad>2 MiB of 1 MiB</span>" in page
+    assert ("cannot reach etcd" in page, "<u>" in page) == (True, False)

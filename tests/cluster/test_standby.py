@@ -170,7 +170,7 @@ def test_a_leader_that_is_cut_off_from_a_node_resigns_and_sends_its_clients_on(c
     put(stores[0], 1)
     assert [read(store, 1) for store in stores] == [CHAIN_BLOCKS] * len(stores)
     for command in (["doctor", "--connect", direct], ["stat", direct]):
-        assert "hears more" in " ".join(CliRunner().invoke(app, command).output.split())
+        assert "hears fewer" in " ".join(CliRunner().invoke(app, command).output.split())
 
 
 @pytest.mark.slow
