@@ -303,6 +303,8 @@ def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
             f"saved/h are the prompt tokens an hour that {'come from' if is_split else 'are in'} "
             f"the store, simulated with the traffic of {duration_text(plan.period_s)}."
         )
+    if plan.trace_sample > 1:
+        print(f"The trace is large, so one block in {plan.trace_sample} was replayed.")
     if plan.other_policy:
         print(
             f"The column {plan.other_policy} has the store's share with that policy. "

@@ -14,8 +14,9 @@ from kvstore.config import NODE_POLICY
 from kvstore.demand import NO_MATCHES, Demand, why_no_forecast
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request, summarize
-from kvstore.sim.cache import hit_blocks, token_share
+from kvstore.sim.cache import token_share
 from kvstore.sim.model import ModelBytes
+from kvstore.sim.sample import Sample
 
 GIB: Final = 1 << 30
 SSD_HEADER_BYTES: Final = 1 << 20  # The tier's file begins with a header (cpp/disk/disk_file.cc).
@@ -65,6 +66,7 @@ class Plan:
     period_s: float  # of the traffic
     doubt: str = ""  # as `LiveCurve.doubt`
     other_policy: str | None = None  # of a trace: shown beside `policy`
+    trace_sample: int = 1  # One block in so many of a trace was replayed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +156,7 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 
 
 def _hits(
-    trace: Sequence[Request], policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
+    sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
     """An SSD tier counts at its size, and only adaptive steers it. A block that is hit keeps its
     copy there, so the DRAM adds only the blocks that are new."""
@@ -163,11 +165,11 @@ def _hits(
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
 
     def replay(size: float) -> list[int]:
-        blocks = max(1, int(size) // (token_bytes * trace[0].block_tokens))
-        return hit_blocks(trace, name, blocks, ssd_share=ssd_share)
+        blocks = max(1, int(size) // (token_bytes * sample.trace[0].block_tokens))
+        return sample.hit_blocks(name, blocks, ssd_share)
 
     at_most = replay(dram_bytes + ssd_bytes)
-    in_both = token_share(trace, at_most) * min(dram_bytes, ssd_bytes)
+    in_both = token_share(sample.trace, at_most) * min(dram_bytes, ssd_bytes)
     return replay(dram_bytes + ssd_bytes - in_both) if in_both else at_most
 
 
@@ -183,12 +185,13 @@ def plan_of_trace(
 ) -> Plan:
     """`today` are the bytes of DRAM and of SSD, or zeros. The engines' own caches count as one LRU
     cache of `engine_bytes`, as if a router sent each request to the engine that has its prefix."""
-    own = None if engine_bytes is None else _hits(trace, "lru", token_bytes, engine_bytes, 0)
+    sample = Sample(trace)
+    own = None if engine_bytes is None else _hits(sample, "lru", token_bytes, engine_bytes, 0)
     other = NODE_POLICY if policy == "lru" else "lru"
     sizes = []
     for total in sizes_for(trace, token_bytes, sum(today)):
         dram, ssd = _tiers(total, today[0], on_ssd or today[1] > 0)
-        both = [_hits(trace, name, token_bytes, dram, ssd) for name in (policy, other)]
+        both = [_hits(sample, name, token_bytes, dram, ssd) for name in (policy, other)]
         ratio, beside = (token_share(trace, hits) for hits in both)
         size = Size(dram, ssd, ratio, total == sum(today), other_hit_ratio=beside)
         if own is not None:
@@ -200,7 +203,15 @@ def plan_of_trace(
     summary = summarize(trace)
     period_s = summary.duration_ms / 1000
     hourly = _hourly(summary.input_tokens, period_s)
-    return Plan(tuple(sizes), policy, token_bytes, hourly, period_s, other_policy=other)
+    return Plan(
+        tuple(sizes),
+        policy,
+        token_bytes,
+        hourly,
+        period_s,
+        other_policy=other,
+        trace_sample=sample.step,
+    )
 
 
 def token_bytes_in(trace: Sequence[Request], model: ModelBytes) -> int:

@@ -254,6 +254,17 @@ def test_a_plan_prices_only_what_the_store_adds_to_the_engines_caches(trace):
     assert saving == pytest.approx(8.192 * large["store_share"] * 2 * 730, rel=0.001)
 
 
+def test_a_sample_of_the_blocks_gives_the_plan_of_all(monkeypatch):
+    requests = [*chats(64, 3, 400), Request(400, 512, 1, (1025,))]  # The last is in no sample.
+    whole = plan_of_trace(requests, "lru", 1024, (0, 0), on_ssd=False)
+    monkeypatch.setattr("kvstore.sim.sample.WHOLE_IDS_MAX", 0)
+    monkeypatch.setattr("kvstore.sim.sample.PROMPT_BLOCKS_MIN", 4)
+    sampled = plan_of_trace(requests, "lru", 1024, (0, 0), on_ssd=False)
+    assert (whole.trace_sample, sampled.trace_sample) == (1, 3)
+    for ours, right in zip(sampled.sizes, whole.sizes, strict=True):
+        assert ours.hit_ratio == pytest.approx(right.hit_ratio, abs=0.01)
+
+
 def test_a_plan_forecasts_nothing_from_a_few_seconds(tmp_path):
     write_trace(tmp_path / "t.jsonl", chats(4, 1, 50))
     asked = ["plan", tmp_path / "t.jsonl", "--token-bytes", "1KiB"]

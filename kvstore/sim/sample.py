@@ -1,0 +1,42 @@
+"""Replays a large trace of long prompts by a sample of its blocks, through a cache that is as much
+smaller. A plan makes about twenty replays, which together cost 6 µs for each id.
+
+Pure: no store or clock.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from kvstore.replay.workload import Request
+from kvstore.sim.cache import hit_blocks
+
+WHOLE_IDS_MAX: Final = 2_000_000
+PROMPT_BLOCKS_MIN: Final = 128  # of the mean prompt in the sample, so one block is under a point
+
+
+class Sample:
+    """It has one block in `step`. REQUIRES: blocks are numbered as the reader numbers them."""
+
+    def __init__(self, trace: Sequence[Request]) -> None:
+        ids = sum(len(request.hash_ids) for request in trace)
+        step = max(1, ids // len(trace) // PROMPT_BLOCKS_MIN) if ids > WHOLE_IDS_MAX else 1
+        self.trace, self.step, self._sampled = trace, step, trace
+        if step > 1:
+            self._sampled = [
+                replace(each, hash_ids=array("q", [of for of in each.hash_ids if not of % step]))
+                for each in trace
+            ]
+            self._unlimited = hit_blocks(trace, "lru", 0), hit_blocks(self._sampled, "lru", 0)
+
+    def hit_blocks(self, policy: str, capacity_blocks: int, ssd_share: float) -> list[int]:
+        """A request keeps that share of its hit in an unlimited cache which its sample keeps."""
+        capacity = max(1, round(capacity_blocks / self.step))
+        hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)
+        if self.step == 1:
+            return hits
+        rows = zip(hits, *self._unlimited, strict=True)
+        return [most * kept // sampled if sampled else most for kept, most, sampled in rows]
