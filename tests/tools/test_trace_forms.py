@@ -404,6 +404,7 @@ def test_fractions_of_a_millisecond_may_be_seconds(load):
     ("content", "options", "words"),
     [
         ("TIMESTAMP,ContextTokens\n2026-01-01 08:00:00,512\n", {}, "share a prefix"),
+        ("time,prompt\n1,\n", {}, ":2: prompt is missing"),
         ("time,input,output\n1,512,7\n", {}, "share a prefix"),
         ([{"timestamp": 0, "input_length": 9, "output_length": 1}], {}, "share a prefix"),
         ([blocks(TRAFFIC[0], hash_ids={"passages": [1]})], {}, "passages of unknown lengths"),

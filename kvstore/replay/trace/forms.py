@@ -88,10 +88,11 @@ class Forms:
         field = first_of(row, *PROMPT_FIELDS)
         if field and self._rows == 1 and fields.is_number(row[field]):
             field = None  # A column such as "input" may hold lengths.
-        if field is None and "input_length" in row:
+        if field is None and row.get("input_length") is not None:
             field = "hash_ids"
         first = self._first_field = self._first_field or field
         if field is None or (field in BLOCK_FIELDS) != (first in BLOCK_FIELDS):
+            first = first or next((of for of in PROMPT_FIELDS if row.get(of, "") is None), None)
             raise BadRow(f"{first} is missing" if first else NO_PROMPT_FIELD)
         self._note_fields(row, field)
         if field == "requests":

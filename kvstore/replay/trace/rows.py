@@ -159,7 +159,8 @@ def _table(text: IO[str], name: str, columns: Collection[str]) -> Iterator[tuple
                 raise csv.Error(f"it has {len(cells)} cells, and the header {len(names)}")
             if any(map(str.strip, cells)) and _names(cells) != names:  # Joined files repeat it.
                 pairs = zip(names, cells, strict=False)
-                yield line, {column: _cell(each, separator) for column, each in pairs if each}
+                filled = {column: _cell(each, separator) for column, each in pairs if each}
+                yield line, dict.fromkeys(names) | filled
             line = header + reader.line_num + 1
     except csv.Error as error:
         raise InvalidArgument(f"{name}:{line}: not a row of a CSV table: {error}") from None
