@@ -21,6 +21,7 @@ from kvstore import sizing
 from kvstore.cli.main import app
 from kvstore.conductor.figures import Figures
 from kvstore.daemon import metrics
+from kvstore.daemon.health import problem
 from kvstore.demand import CAUSES, UNREAD_CAUSES, CurvePoint, LiveCurve, NamespaceDemand, demand_of
 from kvstore.spec import PartLayout
 from kvstore.store import Watched
@@ -85,6 +86,7 @@ def all_metrics() -> Iterator[str]:
     counts = dict.fromkeys([*metrics.TENANT_GAUGES, *metrics.TENANT_COUNTERS], 0)
     tenant = {**counts, "tenant": "", "model": "", "quota": {"": 0}}
     space = (b"x", b"", b"", b"", 1, 0, 0, [0] * len(CAUSES), [0] * len(UNREAD_CAUSES))
+    space = (*space, (0, 0, 0), (0.0, (0, 0, 0), 0, 0))
     demand = demand_of(([space], (1, 0, "", [(1, 0.0, True)], 0, 0, 0.0, 0, 0.0), 0.0, "lru", 0.0))
     daemons = {
         "node": [
@@ -100,6 +102,7 @@ def all_metrics() -> Iterator[str]:
             *_common("master"),
             metrics.refusal_figure(0, 0),
             *metrics.standing_figures(0, True, True),
+            *metrics.health_figures([problem("no_nodes")], [{"address": "", "unreachable": 0}], 0),
             *metrics.tenant_figures({"namespaces": [tenant], "tenants": [tenant]}),
             *metrics.demand_figures(demand),
             *metrics.tenant_demand_figures(demand, [defaultdict(int, tenant)]),

@@ -23,9 +23,7 @@ PROGRESS_STEPS: Final = 100
 CHUNK_CHARS: Final = 1 << 16
 ROW_CHARS_MAX: Final = 128 << 20
 TITLE_LINES_MAX: Final = 20
-NO_PREFIXES: Final = (
-    "it has no block ids, token ids or prompts, so nothing tells which requests share a prefix"
-)
+NO_PREFIXES: Final = "none of its fields is known to tell which requests share a prefix"
 _VISIBLE: Final = re.compile(r"[^\s\ufeff]")  # Files that were joined keep their marks.
 _DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
 _EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
@@ -161,7 +159,8 @@ def _table(text: IO[str], name: str, columns: Collection[str]) -> Iterator[tuple
                 raise csv.Error(f"it has {len(cells)} cells, and the header {len(names)}")
             if any(map(str.strip, cells)) and _names(cells) != names:  # Joined files repeat it.
                 pairs = zip(names, cells, strict=False)
-                yield line, {column: _cell(each, separator) for column, each in pairs if each}
+                filled = {column: _cell(each, separator) for column, each in pairs if each}
+                yield line, dict.fromkeys(names) | filled
             line = header + reader.line_num + 1
     except csv.Error as error:
         raise InvalidArgument(f"{name}:{line}: not a row of a CSV table: {error}") from None
