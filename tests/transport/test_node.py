@@ -253,6 +253,7 @@ class Server:
         self.epoch = lambda: 7
         self.counts = dict
         self.outdated_disks = list
+        self.set_disks_full = lambda count: None
         self.pool_state = lambda: {"draining": False}
     def event_fd(self):
         return self.events
