@@ -174,7 +174,7 @@ TEST_CASE("a node reports for itself alone, and its answers count once all have 
   CHECK(heard<wire::Reported>(serve(*node, everything(1, 1)).reply).known);
   CHECK(master->settled(kLater));
   wire::Locate locate;
-  locate.keys = everything(1, 1).stripes.front().keys;
+  locate.keys = {everything(1, 1).stripes.front().keys.front()};
   CHECK(heard<wire::Located>(serve(*other, locate).reply).runs.front().nodes == std::vector{1U});
 }
 

@@ -79,7 +79,7 @@ class Filler {
     return *this;
   }
   Filler& operator()(Checksums& numbers, uint32_t most) { return list(numbers, most); }
-  Filler& list(std::vector<BlockKey>& keys) { return list(keys, 0U); }
+  Filler& list(auto& keys) { return list(keys, 0U); }
 
  private:
   std::mt19937_64 random_;
