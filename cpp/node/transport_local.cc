@@ -117,6 +117,10 @@ PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwi
     if (outcome.statuses[i] == Status::kStale) outcome.stale = true;
     if (outcome.statuses[i] == Status::kOutOfSpace && outcome.message.empty()) {
       outcome.message = node_->describe_shortage(length);
+      if (const Tenant* const tenant = session_->space().tenant.load();
+          tenant != nullptr && tenant->dram.has_quota())
+        outcome.message +=
+            "; at its DRAM quota, this tenant may evict only its own idle blocks on this node";
     }
     if (length != last_length) node_->room_used(length);
     last_length = length;
