@@ -56,7 +56,7 @@ def open_trace(
     files = None if model is None else ModelFiles(model)
     options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
     with progress_bar("reading, %", PROGRESS_STEPS) as advance, suppress(MemoryError):
-        return load_trace(path, options, advance)
+        return load_trace(path, options, advance, compact=True)
     # Only here have the rows been freed, which leaves memory for a message.
     raise InvalidArgument(
         f"{path}: memory has run out while reading it; give this process more, or a part of it"

@@ -296,8 +296,53 @@ def test_a_row_gives_the_prompts_that_an_engine_would_get(load, rows, prompts):
     assert "left out" not in "".join(trace.warnings)
 
 
-def test_an_answer_that_a_request_has_begun_is_part_of_its_one_prompt(load):
-    assert len(load([{"messages": CHAT, "max_tokens": 9}], rate=1).requests) == 1
+@pytest.mark.parametrize("limit", ["max_tokens", "max_output_tokens", "max_new_tokens"])
+def test_an_answer_that_a_request_has_begun_is_part_of_its_one_prompt(load, limit):
+    assert len(load([{"messages": CHAT, limit: 9}], rate=1).requests) == 1
+
+
+def session(heads, **more):
+    row = {"session_id": "a", "input_length": 16, "block_size": 16, **more}
+    return [row | {"timestamp": at, "hash_ids": [head]} for at, head in enumerate(heads)]
+
+
+def test_the_majority_decides_whether_rows_add_and_the_warning_has_the_other_reading(load):
+    adding, entire = [1, 2, 2, 3, 4], [1, 1, 1, 1, 2]
+    for heads, advice, change, lengths in (
+        (adding, "remove session_id", {"session_id": None}, [80, 16]),
+        (entire, "a delay of 0", {"delay": 0}, [16, 32]),
+    ):
+        traces = load(session(heads)), load(session(heads, **change))
+        assert [of.requests[-1].input_length for of in traces] == lengths
+        assert advice in traces[0].warnings[0]
+
+
+def test_an_addition_follows_the_answer_or_a_warning(load):
+    for answer, length in ((3, 35), ([7, 8, 9], 35), (None, 32), (-1, 32)):
+        trace = load(session([1, 2], output_tokens=answer))
+        assert trace.requests[1].input_length == length
+        assert ("no output_length" in trace.warnings[-1]) == (length == 32)
+
+
+@pytest.mark.parametrize("field", ["prompt", "text_input", "text"])
+def test_an_instruction_does_not_displace_a_prompt(load, field):
+    trace = load([{"instruction": RULES, field: QUESTION}, {field: QUESTION}], rate=1)
+    assert trace.requests[0].hash_ids == trace.requests[1].hash_ids
+    assert trace.warnings[-1].endswith(": instruction")
+
+
+def test_only_short_labels_are_neutral(load):
+    row = {"prompt": "a", "source": "x" * 300, "user": QUESTION, "metadata": {"page": RULES}}
+    assert load([row | {"id": "f" * 64}], rate=1).warnings[-1].endswith(": source, user, metadata")
+
+
+def test_empty_cells_select_no_form(load):
+    table = "timestamp,input_length,hash_ids,chat_id,parent_chat_id\n0,16,[1],,\n"
+    assert load(table).found.startswith("Mooncake")
+
+
+def test_the_reader_gives_tuples(load):
+    assert {type(request.hash_ids) for request in load(FORMS["ms"]).requests} == {tuple}
 
 
 def test_only_equal_salts_share(load):
@@ -323,7 +368,7 @@ def test_an_id_takes_about_8_bytes_while_it_is_read_and_none_afterwards(tmp_path
     (tmp_path / "log").write_text(lines([{"hash_id_scope": "global", "requests": turns}] * 100))
     tracemalloc.start()
     try:
-        trace = load_trace(tmp_path / "log")
+        trace = load_trace(tmp_path / "log", compact=True)
         kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -117,7 +117,7 @@ class Chains:
             chain = Chain(self._append(chain.last_run, len(chain), num_blocks), num_blocks)
         if turn.session is not None:
             whole = Chain(chain.last_run, tokens // self._block_tokens)
-            self._sessions[turn.session] = head, whole, tokens + turn.output_length
+            self._sessions[turn.session] = head, whole, tokens + (turn.output_length or 0)
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:

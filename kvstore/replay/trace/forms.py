@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -22,7 +23,7 @@ BAILIAN_BLOCK_TOKENS: Final = 16
 BLOCK_FIELDS: Final = ("hash_ids", "keys", "requests")
 _TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids", "input_tok_ids")
 _CHAT_FIELDS: Final = ("messages", "conversations")
-_TEXT_FIELDS: Final = ("instruction", "prompt", "text_input", "input", "text")
+_TEXT_FIELDS: Final = ("prompt", "text_input", "input", "text", "instruction")
 PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, *_CHAT_FIELDS, *_TEXT_FIELDS)
 _ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")  # from the outside in
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
@@ -37,7 +38,11 @@ _TIME_FIELDS: Final = {  # with the unit that the name implies
     **dict.fromkeys(("timestamp", "time", "created", "created_at", "arrival_time"), ""),
 }
 _OUTPUT_FIELDS: Final = ("output_length", "output_len", "output_toks")
-_REQUEST_FIELDS: Final = ("max_tokens", "max_completion_tokens", "continue_final_message")
+_USAGE_FIELDS: Final = ("output_tokens", "completion_tokens")  # Each has a count, or the tokens.
+_REQUEST_FIELDS: Final = (
+    *("max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens"),
+    "continue_final_message",
+)
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
@@ -54,11 +59,12 @@ class Turn:
     form: str
     line: int = 0
     input_length: int
-    output_length: int
+    output_length: int | None
     ids: Sequence[int] | None  # Each names a block's content or its prefix. None shares nothing.
     block_tokens: int = 0
     scope: int = 0  # Equal ids of different scopes are different blocks.
     time: float | datetime | EitherDate | None = None
+    is_time_assumed: bool = False
     unit: str = ""
     usual_unit: str = ""  # of the form, unless the times are Unix times
     session: str | None = None
@@ -88,6 +94,8 @@ class Forms:
         field = first_of(row, *PROMPT_FIELDS)
         if field and self._rows == 1 and fields.is_number(row[field]):
             field = None  # A column such as "input" may hold lengths.
+        if field in ("input", "text") and _is_alpaca(row):
+            field = "instruction"
         if field is None and row.get("input_length") is not None:
             field = "hash_ids"
         first = self._first_field = self._first_field or field
@@ -144,7 +152,10 @@ class Forms:
             raise BadRow(f"{field} names passages of unknown lengths, not the blocks of a prefix")
         if ids is None:
             self._warn("rows without hash_ids are taken to share nothing")
-        tair, bailian = field == "keys", "chat_id" in row and "parent_chat_id" in row
+        tair, bailian = (
+            field == "keys",
+            row.get("chat_id") not in (None, "") and "parent_chat_id" in row,
+        )
         length = "input_len" if tair else "input_length"
         turn = Turn(
             form="Tair's form" if tair else "Bailian's form" if bailian else "Mooncake's form",
@@ -236,7 +247,9 @@ class Forms:
             "q", [hash(tuple(tokens[at : at + size])) for at in range(0, len(tokens), size)]
         )
 
-    def _turn(self, form: str, input_length: int, ids: Sequence[int], output_length: int) -> Turn:
+    def _turn(
+        self, form: str, input_length: int, ids: Sequence[int], output_length: int | None
+    ) -> Turn:
         return Turn(
             form=form,
             input_length=input_length,
@@ -266,9 +279,19 @@ def _unwrapped(row: Row) -> Row:
     return row
 
 
-def _output_length(row: Row) -> int:
-    name = first_of(row, *_OUTPUT_FIELDS)
-    return fields.count(row, name) if name else 0
+def _is_alpaca(row: Row) -> bool:
+    has_input = "input" in row and isinstance(row["input"], str | None)
+    return has_input and isinstance(row.get("instruction"), str)
+
+
+def _output_length(row: Row) -> int | None:
+    if name := first_of(row, *_OUTPUT_FIELDS):
+        return fields.count(row, name)
+    if name := first_of(row, *_USAGE_FIELDS):
+        with suppress(BadRow):  # A log may have -1 there for a request that has failed.
+            tokens = nested(row[name])
+            return len(tokens) if isinstance(tokens, list) else fields.count(row, name)
+    return None
 
 
 def _declared_block_tokens(row: Row) -> int:

@@ -15,7 +15,7 @@ from kvstore.replay.trace.fields import BadRow
 from kvstore.replay.trace.forms import COLUMNS, NO_PROMPT_FIELD, Forms, Turn
 from kvstore.replay.trace.rows import read_rows
 from kvstore.replay.trace.text import Tokens
-from kvstore.replay.trace.times import UNIT_MS, arrivals_ms
+from kvstore.replay.trace.times import UNIT_MS, arrivals_ms, busy_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,14 +44,18 @@ class Trace:
     block_tokens: int
     found: str
     warnings: tuple[str, ...]
+    busy_s: float | None = None  # Times that the reader has assumed do not count in it.
 
 
 def load_trace(
     path: str | os.PathLike[str],
     options: TraceOptions | None = None,
     advance: Callable[[], None] = lambda: None,
+    *,
+    compact: bool = False,
 ) -> Trace:
-    """Reads the file once. `advance` is as for `read_rows`.
+    """Reads the file once. `advance` is as for `read_rows`. With `compact`, each `hash_ids` is a
+    `Chain` in place of a tuple, and takes no memory for its ids.
 
     Raises InvalidArgument with the file, the line and the cause, or with the flag that is needed.
     """
@@ -65,11 +69,13 @@ def load_trace(
     chains, requests = Chains(name, block_tokens), []
     for index in sorted(range(len(turns)), key=arrivals.__getitem__):
         turn = turns[index]
-        tokens, ids = chains.next(turn)
-        requests.append(Request(arrivals[index], tokens, turn.output_length, ids, block_tokens))
+        tokens, chain = chains.next(turn)
+        ids, answer = chain if compact else tuple(chain), turn.output_length or 0
+        requests.append(Request(arrivals[index], tokens, answer, ids, block_tokens))
         turn.ids = ()  # The file's ids take most of the memory.
     found = f"{forms}, blocks of {block_tokens} tokens, {times}"
-    return Trace(requests, block_tokens, found, tuple(warnings))
+    told = (at for at, turn in zip(arrivals, turns, strict=True) if not turn.is_time_assumed)
+    return Trace(requests, block_tokens, found, tuple(warnings), busy_s(told))
 
 
 def _turns(
@@ -95,14 +101,36 @@ def _turns(
     if unread := forms.unread.warning():
         warn(unread)
     _settle_additions(turns, warn)
+    _check_answers(turns, warn)
     return turns
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Rows that do not say so only add to their session if none begins as another of it does."""
+    """Rows that do not say so only add to their session if most begin as no earlier one of it."""
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     heads = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]
-    if len({turn.session for turn in undecided}) < len(undecided) and len({*heads}) == len(heads):
-        warn("no two rows of a session begin alike, so each is taken to add to the one before")
+    later = len(undecided) - len({turn.session for turn in undecided})
+    alike = len(heads) - len({*heads})
+    evidence = f"{alike:,} of {later:,} later rows of sessions begin as an earlier one does"
+    if 2 * alike < later:
+        warn(
+            f"{evidence}, so each is taken to add to the one before; "
+            "if they are whole prompts, remove session_id"
+        )
         for turn in undecided:
             turn.adds = True
+    elif alike < later:
+        warn(
+            f"{evidence}, so each is taken as a whole prompt; "
+            "if they only add to the one before, give them a delay of 0"
+        )
+
+
+def _check_answers(turns: list[Turn], warn: Callable[[str], None]) -> None:
+    last: dict[str, Turn] = {}
+    for turn in turns:
+        if turn.session is None:
+            continue
+        if turn.adds and turn.session in last and last[turn.session].output_length is None:
+            warn("some rows have no output_length, so the turns that add to them lack the answer")
+        last[turn.session] = turn

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from itertools import pairwise
 from typing import Final
 
 from kvstore.errors import InvalidArgument
@@ -13,6 +14,7 @@ from kvstore.replay.trace.forms import Turn
 
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
 TURN_GAP_S: Final = 60  # between a session's turns, where the file does not say
+PAUSE_S_MAX: Final = 10  # No more of a pause counts as traffic.
 _UNIX_MS: Final = (1e12, 4e12)  # the years 2001 to 2096
 _SERIAL_DAYS: Final = (36_526, 73_051)  # 2000 to 2099, as spreadsheets count days
 
@@ -42,6 +44,7 @@ def arrivals_ms(
             at_ms = sessions[turn.session] + turn.delay * UNIT_MS[unit or "ms"]
         elif turn.session in sessions:
             at_ms = sessions[turn.session] + TURN_GAP_S * 1e3
+            turn.is_time_assumed = True
             warn(f"turns without a time or a delay are taken to come {TURN_GAP_S} s apart")
         elif rate is not None:
             at_ms, begun = begun * 1e3 / rate, begun + 1
@@ -56,6 +59,12 @@ def arrivals_ms(
     if any(turn.delay is not None for turn in turns):
         words += f", sessions with delays in {unit or 'ms'}"
     return arrivals, words
+
+
+def busy_s(times_ms: Iterable[int]) -> float:
+    """For how long requests kept arriving."""
+    gaps_ms = (later - earlier for earlier, later in pairwise(sorted(times_ms)))
+    return sum(min(gap_ms, PAUSE_S_MAX * 1000) for gap_ms in gaps_ms) / 1000
 
 
 def _settle_dates(name: str, timed: Sequence[Turn]) -> None:

@@ -9,9 +9,12 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from kvstore.replay.trace.fields import nested
 from kvstore.text import listed
 
 _NAMES_MAX: Final = 1000
+_LABEL_BYTES_MAX: Final = 200
+_LABEL_WORDS_MAX: Final = 4
 _NEUTRAL: Final = re.compile(
     # These steer only the answer.
     r"max_(completion_|output_|new_)?tokens|min_tokens|temperature|top_[pk]|min_p|n|best_of|seed|"
@@ -20,11 +23,23 @@ _NEUTRAL: Final = re.compile(
     # These describe the answer, or count what the row has anyway.
     r"response|output(_\w+)?|completion|choices|usage|finish_reason|status(_code)?|label|weight|"
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
-    r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count|"
-    # These say where the request came from.
+    r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
+)
+# These say where the request came from, unless they hold a text.
+_LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
 )
+
+
+def _is_short(value: Any) -> bool:
+    if isinstance(value, dict):
+        return all(map(_is_short, value.values()))
+    if len(str(value).encode(errors="replace")) > _LABEL_BYTES_MAX:
+        return False
+    if isinstance(value, list):
+        return all(map(_is_short, value))
+    return len(str(value).split()) <= _LABEL_WORDS_MAX
 
 
 class Unread:
@@ -37,6 +52,8 @@ class Unread:
         """`read` names those that the reader has taken into account."""
         for name, value in fields.items():
             if name in read or value in (None, "", [], {}) or _NEUTRAL.fullmatch(name[:100]):
+                continue
+            if _LABELS.fullmatch(name[:100]) and _is_short(nested(value)):
                 continue
             if len(self._names) < _NAMES_MAX and (name, value) != ("tool_choice", "auto"):
                 is_plain = re.fullmatch(
