@@ -56,7 +56,8 @@ MEMBER_TIMEOUT_S: Final = 5.0
 DRIVE_WRITES_MAX: Final = 3  # a day, as in the shipped alert
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")
-STILL_WORKS: Final = ("node_slow", "replicas_missing", "mixed_versions")  # These are notes.
+# These causes are notes.
+STILL_WORKS: Final = ("nodes_lost", "node_slow", "replicas_missing", "mixed_versions")
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
 

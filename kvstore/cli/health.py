@@ -75,9 +75,8 @@ def health_at(servers: str, token: bytes) -> Health:
     masters = [each.standing for each in answers if each.standing]
     if best.verdict is not None:
         nodes = [node | best.verdict["nodes"].get(node["address"], {}) for node in nodes]
-        problems = [Problem(**_known(Problem, each)) for each in best.verdict["problems"]]
-        problems += (problem("state_unavailable", of.address) for of in masters if not of.state_up)
-        problems += (problem("master_behind", of.address) for of in masters if of.behind)
+        problems = _problems_in(best.verdict)
+        problems += (found for each in answers for found in _own_problems(each))
         masters = _masters_in(best.verdict)
     else:
         if not masters and not sums["index_bytes"]:
@@ -86,8 +85,29 @@ def health_at(servers: str, token: bytes) -> Health:
             masters.append(MasterStanding(best.leader, role="leader"))
         problems = diagnose(nodes, masters)
     if masters:
-        problems += (problem("master_silent", at, str(error)) for at, error in errors.items())
+        problems = _with_unanswered(problems, errors)
     return Health(ranked(problems), masters, nodes, sums, answering)
+
+
+def _own_problems(answer: _Answer) -> list[Problem]:
+    """What a master says of itself. Its verdict, if it has one, leaves out a short stall."""
+    if (own := answer.standing) is None:
+        return []
+    found = diagnose([], [own]) if answer.verdict is None else _problems_in(answer.verdict)
+    return [of for of in found if of.subject == own.address and of.cause != "mixed_versions"]
+
+
+def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
+    """etcd and --connect may have two names for one master, so only the longer list counts."""
+    silent = [each for each in problems if each.cause == "master_silent"]
+    if len(errors) <= len(silent):
+        return problems
+    kept = [each for each in problems if each not in silent or each.subject in errors]
+    return kept + [problem("master_silent", at, str(error)) for at, error in errors.items()]
+
+
+def _problems_in(verdict: Mapping[str, Any]) -> list[Problem]:
+    return [Problem(**_known(Problem, each)) for each in verdict["problems"]]
 
 
 def _ask(server: str, token: bytes) -> _Answer | KvstoreError:

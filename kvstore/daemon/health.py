@@ -37,17 +37,20 @@ CAUSES: Final = {  # The costliest comes first.
         "Clears, quotas, revocations and removals for absent nodes fail there.",
         "Check etcd's health and space, or the file's disk. The master's log has the error.",
         "KvstoreStateUnavailable",
+        hold_s=5,
     ),
     "no_leader": Cause(
         "No master leads",
         "Nothing is repaired or drained. Puts and gets go on.",
         "Check etcd, and the masters' logs.",
         "KvstoreNoLeader",
+        hold_s=5,
     ),
     "node_unreachable": Cause(
-        "Clients cannot reach a node that the master hears",
+        "Some clients cannot reach a node that the master hears",
         "They miss its blocks, their puts may get fewer replicas, and their removals fail.",
-        "Run kvstore doctor --connect on the engines' hosts. Check --advertise and the firewall.",
+        "A single client's network may be the cause: run kvstore doctor --connect on the engines' "
+        "hosts. If it fails on all, check --advertise and the firewall.",
         "KvstoreNodeUnreachable",
     ),
     "node_silent": Cause(
@@ -55,6 +58,12 @@ CAUSES: Final = {  # The costliest comes first.
         "Blocks that only it holds miss, and its memory is out of use.",
         "Start it, or check its host. If it is gone for good, run kvstore forget.",
         "KvstoreNodeSilent",
+    ),
+    "nodes_lost": Cause(
+        "Silent nodes were struck off, and have no successor",
+        "The store is smaller by their memory.",
+        "Start them, or others. If the cluster was meant to shrink, this ends after an hour.",
+        "KvstoreNodesLost",
     ),
     "removals_failing": Cause(
         "Removals fail",
@@ -225,7 +234,10 @@ def by_cause(problems: Sequence[Problem]) -> Iterator[tuple[str, Problem]]:
     """For each cause a sentence with its daemons and its duration, and its first problem."""
     for _, group in groupby(problems, lambda each: each.cause):
         same = list(group)
-        names = [f"{of.subject} ({of.detail})".strip() if of.detail else of.subject for of in same]
+        names = [
+            f"{of.subject} ({of.detail})" if of.subject and of.detail else of.subject or of.detail
+            for of in same
+        ]
         longest = max((each.for_s for each in same if each.for_s is not None), default=None)
         since = "" if longest is None else f", for {duration_text(longest)}"
         where = f": {listed(names)}" if any(names) else ""

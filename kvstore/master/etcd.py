@@ -2,7 +2,8 @@
 
 PREFIX/leader          the leader's address, under its lease; its create revision is the term
 PREFIX/masters/LEASE   how many nodes that master hears
-PREFIX/about/ADDRESS   a master's lease and version, as JSON; it outlives a crash, but not a stop
+PREFIX/about/ADDRESS   a master's lease and version, and how many masters it sees, as JSON; it
+                       outlives a crash, but not a stop
 PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
 PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
@@ -49,7 +50,7 @@ class EtcdState:
         self._published = ("", 0)  # the lease, and the number of nodes
         self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
         self._address, self._strike_off_s = "", 0.0
-        self._introduced = ""  # with this lease
+        self._introduced: dict[str, Any] = {}  # It has last written this about itself.
         self._silent_since_s: dict[str, float] = {}
 
     def introduce(self, address: str, strike_off_s: float) -> None:
@@ -144,11 +145,13 @@ class EtcdState:
         heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
         told = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
         own = told.pop(self._address, {"lease": ""})["lease"]
-        if not self._refusal and (self._introduced != self._lease or own not in heard):
-            value = _encoded(json.dumps({"lease": self._lease, "version": __version__}))
+        running = len({*heard, self._lease})
+        facts = {"lease": self._lease, "version": __version__, "masters": running}
+        if not self._refusal and (self._introduced != facts or own not in heard):
+            value = _encoded(json.dumps(facts))
             with self._unless_full():
                 self._post("kv/put", {"key": self._key(f"about/{self._address}"), "value": value})
-                self._introduced = self._lease
+                self._introduced = facts
         names = {of["lease"]: (address, of["version"]) for address, of in told.items()}
         others = []
         for lease in heard.keys() - {self._lease}:
@@ -156,15 +159,18 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStanding(address, version, role, behind))
-        silent = [MasterStanding(*names[lease]) for lease in names.keys() - heard.keys()]
-        self._strike_off([each.address for each in silent])
-        return (*others, *silent)
+        # A silent master is missed only while fewer masters run than it has last seen.
+        saw = {at: of.get("masters", 0) for at, of in told.items() if of["lease"] not in heard}
+        silent = sorted(saw, key=lambda at: (-saw[at], at))
+        missed = silent[: max([running, *saw.values()]) - running]
+        self._strike_off(silent, missed)
+        return (*others, *(MasterStanding(at, told[at]["version"]) for at in missed))
 
-    def _strike_off(self, silent: list[str]) -> None:
+    def _strike_off(self, silent: list[str], missed: list[str]) -> None:
         now = time.monotonic()
         self._silent_since_s = {each: self._silent_since_s.get(each, now) for each in silent}
         for address, since_s in self._silent_since_s.items():
-            if now - since_s > self._strike_off_s:
+            if address not in missed or now - since_s > self._strike_off_s:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:

@@ -7,19 +7,70 @@ from __future__ import annotations
 
 import time
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, Final
 
 from kvstore import __version__, _core
-from kvstore.daemon.health import CAUSES, MasterStanding, Problem, diagnose, version_of_wire
+from kvstore.daemon.health import (
+    CAUSES,
+    MasterStanding,
+    Problem,
+    diagnose,
+    problem,
+    ranked,
+    version_of_wire,
+)
 from kvstore.master.leadership import Leadership
+
+LOST_S: Final = 3600.0  # The verdict counts a node for so long after it was struck off.
+_NEARLY: Final = 0.9  # The leader strikes a node off by its own clock, not by a standby's.
+
+
+class Losses:
+    """The nodes that were struck off, while the cluster is smaller than it was with them. A node
+    that leaves sooner was stopped or forgotten on purpose."""
+
+    def __init__(self, strike_off_s: float) -> None:
+        self._strike_off_s = strike_off_s
+        self._joined_s: dict[str, float] = {}
+        # Both have a node's last report, and how many nodes ran then.
+        self._silent: dict[str, tuple[float, int]] = {}
+        self._lost: dict[str, tuple[float, int]] = {}
+
+    def count(self, nodes: list[dict[str, Any]], now: float) -> int:
+        """Takes the members of this moment."""
+        heard = {of["address"]: of["reported_s"] for of in nodes}
+        up = {of["address"] for of in nodes if not (of["suspect"] or of["absent"])}
+        joined = self._joined_s = {at: self._joined_s.get(at, heard[at]) for at in heard}
+
+        def running(then: float) -> int:
+            return sum(joined[at] <= then and (at in up or then <= heard[at]) for at in heard)
+
+        for address, (last_s, size) in self._silent.items():
+            if address not in heard and now - last_s >= _NEARLY * self._strike_off_s:
+                self._lost[address] = last_s, size
+        self._silent = {
+            at: self._silent.get(at) or (heard[at], running(heard[at])) for at in heard.keys() - up
+        }
+        self._lost = {
+            at: (last_s, size)
+            for at, (last_s, size) in self._lost.items()
+            if at not in up and now - last_s < self._strike_off_s + LOST_S
+        }
+        short = max((size for _, size in self._lost.values()), default=0) - len(up)
+        if short <= 0:
+            self._lost.clear()
+        return max(0, min(short, len(self._lost)))
 
 
 class HealthWatch:
     """`address` is this master's."""
 
-    def __init__(self, master: _core.Master, leadership: Leadership, address: str) -> None:
+    def __init__(
+        self, master: _core.Master, leadership: Leadership, address: str, strike_off_s: float
+    ) -> None:
         self._master, self._leadership, self._address = master, leadership, address
         self._began_s: dict[tuple[str, str], float] = {}
+        self._losses = Losses(strike_off_s)
         self.problems: list[Problem] = []
         self.tick()
 
@@ -44,7 +95,10 @@ class HealthWatch:
         now, nodes = time.monotonic(), self.nodes()
         silent = {("node_silent", node["address"]): node["reported_s"] for node in nodes}
         began_s, problems = {}, []
-        for found in diagnose(nodes, self.masters(), self._master.complaints()[2]):
+        present = diagnose(nodes, self.masters(), self._master.complaints()[2])
+        if lost := self._losses.count(nodes, now):
+            present.append(problem("nodes_lost", detail=f"{lost:,} of {lost + len(nodes):,}"))
+        for found in ranked(present):
             key = found.cause, found.subject
             began_s[key] = self._began_s.get(key, min(now, silent.get(key, now)))
             if now - began_s[key] >= CAUSES[found.cause].hold_s:

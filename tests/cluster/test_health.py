@@ -1,5 +1,6 @@
 """The verdict names each trouble of a real cluster and its daemon, and clears afterwards."""
 
+import base64
 import itertools
 import json
 import random
@@ -7,6 +8,7 @@ import resource
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from nodes import MIB, MasterProcess, NodeProcess, until
@@ -19,8 +21,11 @@ from test_status import fetch, page_of
 
 import kvstore
 from kvstore.cli import doctor
+from kvstore.cli import health as asking
 from kvstore.cli.health import health_at
-from kvstore.daemon.health import MasterStanding, by_cause, diagnose
+from kvstore.daemon.health import MasterStanding, by_cause, diagnose, problem
+from kvstore.master import health
+from kvstore.master.etcd import EtcdState
 from kvstore.replay.processes import NodeAddress
 
 
@@ -52,6 +57,71 @@ def test_problems_are_ranked_and_a_long_list_is_cut():
         "A node does not report: n2, n3, n4, n5, n6 and 2 more.",
         "A disk is off: n0.",
     ]
+
+
+@pytest.fixture
+def verdict(monkeypatch):
+    """Gives a master's verdict at a time. Each letter is a node, and silent ones reported at 0."""
+    clock, master = mock.Mock(), mock.Mock()
+    state = mock.Mock(behind=False, trouble="", other_masters=())
+    monkeypatch.setattr(health, "time", clock)
+    master.complaints.return_value = [], [], 0
+    plain = {"release": kvstore.__version__, "epoch": 1, "absent": False, "disks_off": 0}
+
+    def arrange(now, up, silent="", trouble=""):
+        clock.monotonic.return_value, state.trouble = now, trouble
+        master.leadership.return_value = 1, not trouble
+        master.members.return_value = [
+            plain | {"address": at, "suspect": at in silent, "reported_s": now * (at in up)}
+            for at in up + silent
+        ]
+
+    def judge(*facts, **more):
+        arrange(*facts, **more)
+        watch.tick()
+        return {each.cause: each.detail for each in watch.problems}
+
+    arrange(0, "abcde")
+    watch = health.HealthWatch(master, state, "m", 600)
+    return judge
+
+
+def test_nodes_without_a_successor_count_for_an_hour(verdict):
+    assert verdict(9, "a", "bcde") == {"node_silent": ""}
+    assert verdict(601, "a") == {"nodes_lost": "4 of 5"}
+    assert verdict(700, "abx") == {"nodes_lost": "2 of 5"}
+    assert verdict(4201, "abx") == {}
+
+
+@pytest.mark.parametrize(("up", "gone_s"), [("abcdx", 601), ("abcd", 60)])
+def test_a_replaced_or_forgotten_node_is_not_lost(verdict, up, gone_s):
+    verdict(9, up, "e")
+    assert verdict(gone_s, up) == {}
+
+
+def test_one_stall_of_etcd_is_no_problem(verdict):
+    assert verdict(1, "a", trouble="late") == verdict(3, "a", trouble="late") == {}
+    assert verdict(9, "a", trouble="late").keys() == {"no_leader", "state_unavailable"}
+
+
+def test_a_dead_master_is_named_once():
+    told = [problem("master_silent", "pod-1:7500")]
+    for addresses in (["10.0.0.1:7500"], ["10.0.0.1:7500", "10.0.0.2:7500"]):
+        errors = dict.fromkeys(addresses, kvstore.NodeUnavailable("refused"))
+        assert len(asking._with_unanswered(told, errors)) == len(addresses)
+
+
+@pytest.mark.parametrize(("others", "missed"), [("", 2), ("x", 1), ("xy", 0)])
+def test_a_master_with_a_successor_is_not_missed(others, missed):
+    state = EtcdState(mock.Mock(), "/kvstore", "own")
+    state.introduce("own", 600)
+
+    def row(key, value):
+        return {"key": state._key(key), "value": base64.b64encode(json.dumps(value).encode())}
+
+    about = [row(f"about/{at}", {"lease": at, "version": "1", "masters": 3}) for at in "ab"]
+    listed = state._list_masters([], [row(f"masters/{at}", 1) for at in others], about)
+    assert [each.role for each in listed].count("silent") == missed
 
 
 @pytest.mark.slow
@@ -113,6 +183,7 @@ def test_masters_and_etcd(tmp_path):
         first = cluster.leader()
         (second,) = set(cluster.masters) - {first}
         expect(second.address)
+        until(lambda: len(health_at(first.address, b"").masters) == 2)
         first.kill()
         expect(second.address, ("master_silent", first.address))
         first.start()

@@ -41,6 +41,7 @@ CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
         "kvstore_node_ssd_capacity_bytes": (1000, 1000),
     },
     "KvstoreNodeSlow": {f"kvstore_member_slow{OF_NODE}": (0, 1)},
+    "KvstoreRemovalsFail": {"kvstore_failed_removals_total": (0, 1)},
     "KvstorePathDown": {'kvstore_node_path_down{path="a"}': (0, 1)},
     "KvstoreEvictsYoungBlocks": {
         'kvstore_missed_tokens_total{cause="evicted_dram"}': (50, 50),
@@ -97,6 +98,13 @@ def test_an_alert_fires_alone_for_as_long_as_its_cause_and_then_resolves(
             answer("ALERTS", BEFORE + DURING + AFTER - 1, {}),
         ],
     )
+
+
+def test_unreachable_nodes_give_one_warning(tmp_path: Path) -> None:
+    name = 'kvstore_health_problem{{cause="node_unreachable",subject="{}"}}'
+    alerts = 'count by (severity) (ALERTS{alertname="KvstoreNodeUnreachable"})'
+    series = {name.format(node): "1x5" for node in "abc"}
+    promtool(tmp_path, series, [answer(alerts, 5, {'{severity="warning"}': 1})])
 
 
 def test_each_cause_of_the_verdict_has_an_alert() -> None:

@@ -121,17 +121,23 @@ groups:
         annotations:
           summary: "No node has joined the masters, so every prompt misses."
       - alert: KvstoreNodeUnreachable
-        expr: max by (subject) (kvstore_health_problem{cause="node_unreachable"}) == 1
+        expr: count(max by (subject) (kvstore_health_problem{cause="node_unreachable"}) == 1)
         for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "Clients cannot reach the node {{ $labels.subject }}, which still reports. Check its --advertise and the firewall."
-      - alert: KvstoreRemovalsFail
-        expr: max by (subject) (kvstore_health_problem{cause="removals_failing"}) == 1
-        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Removals and upserts keep failing. kvstore stat names the cause. {{ $labels.subject }}"
+          summary: "Some clients cannot reach {{ $value }} of the nodes, which kvstore stat names. A single client's network may be the cause."
+      - alert: KvstoreNodesLost
+        expr: max(kvstore_health_problem{cause="nodes_lost"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Silent nodes were struck off in the last hour, and have no successor. kvstore stat counts them."
+      - alert: KvstoreRemovalsFail
+        expr: sum(increase(kvstore_failed_removals_total[10m])) > 0
+        for: 12m
+        labels: {severity: warning}
+        annotations:
+          summary: "Removals and upserts keep failing. The clients' errors have the cause."
       - alert: KvstoreDiskFull
         expr: max by (subject) (kvstore_health_problem{cause="disk_full"}) == 1
         for: 2m
