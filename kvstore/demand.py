@@ -47,6 +47,8 @@ SOURCES: Final = {  # Each completes "The tokens were ...".
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
+_MATCHED_PER_REPORTED_MAX: Final = 1.5  # A request that waits is matched, but not yet reported.
+_NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
 _ENDED: Final = b"ended"  # The core gives the sums of ended namespaces this id.
 NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
@@ -251,13 +253,7 @@ class Demand:
     @property
     def recent(self) -> Recent:
         """The same for the last few minutes, with their `shares`. It is empty before 0.5."""
-        parts = [space.recent for space in self.namespaces]
-        return Recent(
-            max((each.period_s for each in parts), default=0.0),
-            _by_source([each.prompt_tokens for each in parts]),
-            sum(each.unsplit_tokens for each in parts),
-            sum(each.unsplit_hit_tokens for each in parts),
-        )
+        return _sum_of([space.recent for space in self.namespaces])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
         """Pairs of namespaces that one tenant matches in under one model name, and that share
@@ -265,10 +261,49 @@ class Demand:
         """
         by_model = defaultdict(list)
         for space in sorted(self.namespaces, key=lambda each: -each.tokens):
-            if space.tokens and space.spec:
+            if space.tokens and space.spec and space.model not in OWN_MODELS:
                 by_model[space.tenant, space.model].append(space)
         for first, *others in by_model.values():
             yield from ((first, other) for other in others)
+
+
+def _sum_of(parts: Sequence[Recent]) -> Recent:
+    return Recent(
+        max((each.period_s for each in parts), default=0.0),
+        _by_source([each.prompt_tokens for each in parts]),
+        sum(each.unsplit_tokens for each in parts),
+        sum(each.unsplit_hit_tokens for each in parts),
+    )
+
+
+def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
+    """Tokens that were matched well beyond the reported ones are those of other clients."""
+    reported = sum(prompts.values())
+    unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
+    return Recent(period_s, prompts, unsplit, max(0, min(unsplit, found - prompts.get("store", 0))))
+
+
+def _tokens_in(split: Recent) -> int:
+    return sum(split.prompt_tokens.values()) + split.unsplit_tokens
+
+
+def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
+    """The engines' share, the store's, and whether that includes some engines' own hits; None if
+    no engine has reported. They count from the start, since the curve spans hours."""
+    spaces = demand.counted
+    split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
+    if not split.shares:
+        return None
+    tokens, total = split.prompt_tokens, _tokens_in(split)
+    is_mixed = bool(split.unsplit_tokens or demand.recent.unsplit_tokens)
+    return tokens["engine"] / total, (tokens["store"] + split.unsplit_hit_tokens) / total, is_mixed
+
+
+def traffic_s(demand: Demand) -> float:
+    """The curve's period, or the recent one if nearly all tokens have come in that."""
+    recent, window_s = demand.recent, demand.curve.window_s
+    is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
+    return min(window_s, recent.period_s) if is_burst else window_s
 
 
 def _by_source(counts: Sequence[Mapping[str, int]]) -> dict[str, int]:
@@ -322,7 +357,7 @@ def gain_text(demand: Demand) -> str:
     today, twice = demand.curve.at(1), demand.curve.at(2)
     if today is None or twice is None:
         return ""
-    own = demand.recent.shares.get("engine", 0)
+    own = shares[0] if (shares := lasting_shares(demand)) else 0
     return f"{100 * (max(own, twice.hit_ratio) - max(own, today.hit_ratio)):+.1f} points"
 
 
@@ -363,7 +398,7 @@ def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
     dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real = curve
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
-    spaces = [of for of in spaces if of[0] not in OWN_NAMESPACES and of[2] not in OWN_MODELS]
+    spaces = [of for of in spaces if of[0] not in OWN_NAMESPACES]
     spaces = [(space, read_facts(space[3])) for space in spaces]
     facts = dict(about for _, about in spaces if about)
     return Demand(
@@ -397,7 +432,6 @@ def _namespace_of(
     told = spec.get("block_tokens", "")  # A client before wire 3 says it only in its record.
     tokens = block_tokens or (int(told) if told.isdecimal() else 1)
     period_s, recent_prompts, matched, found = recent
-    unsplit = (0, 0) if any(prompts) else (matched * tokens, found * tokens)
     return NamespaceDemand(
         name.hex(),
         tenant.decode(errors="replace"),
@@ -408,7 +442,7 @@ def _namespace_of(
         {cause: count * tokens for cause, count in zip(_core.CAUSES, missed, strict=True)},
         {cause: count * tokens for cause, count in zip(_core.UNREAD_CAUSES, unread, strict=True)},
         prompt_tokens=_sources_of(*prompts),
-        recent=Recent(period_s, _sources_of(*recent_prompts), *unsplit),
+        recent=_split(period_s, _sources_of(*recent_prompts), matched * tokens, found * tokens),
     )
 
 

@@ -59,7 +59,7 @@ OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
 # The tools put only probes under these names, so no list shows them.
 DOCTOR_MODEL: Final = "kvstore doctor"
 CHECK_MODEL: Final = "kvstore connection check"
-OWN_MODELS: Final = (DOCTOR_MODEL.encode(), CHECK_MODEL.encode())
+OWN_MODELS: Final = (DOCTOR_MODEL, CHECK_MODEL)
 _FROM_GEOMETRY: Final = -1
 
 

@@ -36,12 +36,14 @@ from kvstore.demand import (
     misses_of,
     period_text,
     saved_tokens,
+    traffic_s,
     unsplit_text,
     why_no_forecast,
 )
 from kvstore.errors import InvalidArgument, NodeRefused, NodeUnavailable
 from kvstore.paged.group_match import WRITER_SIZES
 from kvstore.paged.groups import shard_keys
+from kvstore.spec import OWN_MODELS
 from kvstore.text import NAMES_SHOWN, encoding_of
 
 TOKENS_BYTES_MAX: Final = 64 << 20
@@ -231,7 +233,7 @@ def summary_lines(demand: Demand) -> list[str]:
     lines = headline_lines(demand)
     if shares := [f"{cause} {count / demand.tokens:.1%}" for cause, count in misses_of(demand)]:
         lines.append(f"missed: {', '.join(shares)}; see kvstore explain")
-    if why_no_forecast(demand.curve.window_s):
+    if why_no_forecast(traffic_s(demand)):
         return lines
     if gain := gain_text(demand):
         window = duration_text(demand.curve.window_s)
@@ -258,7 +260,8 @@ def _print_demand(demand: Demand, as_json: bool) -> None:
         print_json(headline_fields(demand) | demand_fields(demand) | more)
         return
     print("\n".join(headline_lines(demand)) if demand.tokens else f"{NO_MATCHES.capitalize()}.")
-    spaces = sorted((of for of in demand.namespaces if of.tokens), key=lambda of: -of.tokens)
+    used = (of for of in demand.namespaces if of.tokens and of.model not in OWN_MODELS)
+    spaces = sorted(used, key=lambda of: -of.tokens)
     for space in spaces[:NAMESPACES_SHOWN]:
         table = Table(box=None, show_header=False)
         for justify in ("right", "right", "left", "left"):

@@ -31,10 +31,11 @@ from kvstore.cli.tenants import each_master
 from kvstore.cli.traces import BlockTokens, Rate, TimeUnit, note_found, open_trace
 from kvstore.config import NODE_POLICY, POLICIES, parse_bytes, parse_seconds, parse_token, size_text
 from kvstore.daemon import charts
-from kvstore.demand import duration_text, why_no_forecast
+from kvstore.demand import duration_text
 from kvstore.errors import InvalidArgument
 from kvstore.replay.model_files import ModelFiles
 from kvstore.replay.record import Recording
+from kvstore.replay.trace.reader import Trace
 from kvstore.replay.workload import Request, write_trace
 from kvstore.sim.model import ModelBytes, model_bytes
 from kvstore.sim.plan import (
@@ -153,13 +154,14 @@ def plan_command(
             path = find_trace(trace, None)
             read = open_trace(path, block_tokens, time_unit, rate, model)
             note_found(path, read)
-            plan = _replay(
-                path.name, read.requests, policy or "lru", size, today, own, on_ssd=on_ssd
-            )
-        if prices is not None and plan.hourly_tokens is None:
-            raise InvalidArgument(f"prefill has no monthly cost: {why_no_forecast(plan.period_s)}")
+            plan = _replay(path.name, read, policy or "lru", size, today, own, on_ssd=on_ssd)
+        hourly = plan.hourly_tokens
+        if prices is not None and hourly is None:
+            note(f"warning: the costs are left out: {plan.no_forecast}")
         costs = [
-            prices.monthly_cost(size, plan.hourly_tokens or 0) for size in plan.sizes if prices
+            prices.net_monthly_cost(of, hourly)
+            for of in plan.sizes
+            if prices and hourly is not None
         ]
         cheapest = plan.sizes[costs.index(min(costs))] if costs else None
         if plot is not None:
@@ -167,16 +169,16 @@ def plan_command(
     if plan.doubt:
         note(f"warning: {plan.doubt}")
     if as_json:
-        print_json(_fields(plan, costs, cheapest) | (headline_fields(demand) if demand else {}))
+        print_json(_fields(plan, prices, cheapest) | (headline_fields(demand) if demand else {}))
         return
     if demand:
         print(*headline_lines(demand), sep="\n")
     if demand is None or plan.hourly_tokens is not None:  # A trace's hits are no forecast.
         _print(plan, costs, cheapest)
-        if plan.sizes[0].store_share is None:
-            why = "they do not report them" if demand else "--engine-cache SIZE takes them out"
+        if plan.includes_engine_hits:
+            why = "not all report them" if demand else "--engine-cache SIZE takes them out"
             print(f"These figures include the engines' own hits; {why}.")
-    if why := why_no_forecast(plan.period_s):
+    if why := plan.no_forecast:
         print(f"Nothing is forecast: {why}.")
 
 
@@ -209,7 +211,7 @@ def _today(dram: str | None, ssd: str | None, *, on_ssd: bool) -> tuple[int, int
 
 def _replay(
     title: str,
-    rows: list[Request],
+    trace: Trace,
     policy: str,
     model: ModelBytes,
     today: tuple[int, int],
@@ -217,6 +219,7 @@ def _replay(
     *,
     on_ssd: bool,
 ) -> Plan:
+    rows = trace.requests
     token_bytes, block_tokens = token_bytes_in(rows, model), rows[0].block_tokens
     for words in model.warnings:
         note(f"warning: {words}")
@@ -242,22 +245,26 @@ def _replay(
             today,
             on_ssd=on_ssd,
             engine_bytes=engine_bytes,
+            busy_s=trace.busy_s,
             advance=advance,
         )
 
 
-def _fields(plan: Plan, costs: list[float], cheapest: Size | None) -> dict[str, Any]:
-    monthly: list[float | None] = [*costs] or [None] * len(plan.sizes)
+def _fields(plan: Plan, prices: Prices | None, cheapest: Size | None) -> dict[str, Any]:
+    hourly = plan.hourly_tokens
     sizes = [
         asdict(size)
-        | {"saved_hourly_tokens": plan.hourly_tokens and size.hit_ratio * plan.hourly_tokens}
-        | {"added_hourly_tokens": plan.hourly_tokens and size.added_share * plan.hourly_tokens}
+        | {"saved_hourly_tokens": hourly and size.hit_ratio * hourly}
+        | {"added_hourly_tokens": hourly and size.added_share * hourly}
         | {"computed_share": size.computed_share}
-        | {"monthly_cost": cost, "cheapest": size is cheapest}
-        for size, cost in zip(plan.sizes, monthly, strict=True)
+        | {"cheapest": size is cheapest, "monthly_cost": None, "net_monthly_cost": None}
+        for size in plan.sizes
     ]
-    includes = plan.sizes[0].store_share is None
-    return {**asdict(plan), "sizes": sizes, "includes_engine_hits": includes}
+    if prices is not None and hourly is not None:
+        for row, size in zip(sizes, plan.sizes, strict=True):
+            row["monthly_cost"] = prices.monthly_cost(size, hourly)
+            row["net_monthly_cost"] = prices.net_monthly_cost(size, hourly)
+    return {**asdict(plan), "sizes": sizes}
 
 
 def _marks(size: Size, cheapest: Size | None) -> str:

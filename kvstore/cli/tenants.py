@@ -19,6 +19,7 @@ from kvstore.cli.shared import ClusterToken, Json, exits, note, print_json, prin
 from kvstore.config import parse_bytes, parse_token, show, size_text, split_address
 from kvstore.errors import InvalidArgument, KvstoreError, NodeUnavailable
 from kvstore.remote import first_answer
+from kvstore.spec import OWN_MODELS
 from kvstore.tokens import check_tenant, tenant_token
 
 ASK_S: Final = 3
@@ -219,6 +220,7 @@ def list_namespaces(
     if as_json:
         print_json({"namespaces": spaces})
         return
+    spaces = [of for of in spaces if of["blocks"] or of["model"] not in OWN_MODELS]
     table = table_of(("id", "tenant", "model"), ("version", "DRAM", "SSD", "pinned", "hits"))
     for space in sorted(spaces, key=lambda each: (each["tenant"], each["model"])):
         table.add_row(

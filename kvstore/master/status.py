@@ -25,10 +25,12 @@ from kvstore.demand import (
     misses_of,
     period_text,
     saved_tokens,
+    traffic_s,
     unsplit_text,
     why_no_forecast,
 )
 from kvstore.master.health import HealthWatch
+from kvstore.spec import OWN_MODELS
 from kvstore.text import NAMES_SHOWN, ROWS_SHOWN, listed
 
 SAMPLE_S: Final = 2.0
@@ -161,7 +163,7 @@ def _twice(demand: Demand) -> str:
     curve = demand.curve
     today, twice = curve.at(1), curve.at(2)
     body = "<p>The curve begins once matched blocks are stored.</p>"
-    if today and (why := why_no_forecast(curve.window_s)):
+    if today and (why := why_no_forecast(traffic_s(demand))):
         body = f"<p>It is too early: {why}.</p>"
     elif today and twice:
         sizes = Axis([point.size_bytes for point in curve.points], _size, logarithmic=True)
@@ -235,6 +237,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
 def _tenants(summary: Mapping[str, Any], names: bool) -> str:
     def models(tenant: str) -> str:
         own = {space["model"] for space in summary["namespaces"] if space["tenant"] == tenant}
+        own.difference_update(OWN_MODELS)
         own.discard("")  # Nobody has named such a namespace since its node's start.
         return _wrapped(sorted(own)) if names else str(len(own))
 

@@ -18,7 +18,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import Node, members
 from kvstore.master.leadership import Leadership
 from kvstore.master.state import Quota, StateUnavailable
-from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
+from kvstore.spec import OWN_NAMESPACES, BlockSpec
 
 POLL_S: Final = 0.02
 COUNTS: Final = (
@@ -45,9 +45,9 @@ class Tenants:
                 continue
             owner, model, counts = uses.get(name, (b"", b"", dict.fromkeys(SUMS, 0)))
             spec = BlockSpec.describe(record)
-            of_tools = name in OWN_NAMESPACES or record == b"look" or read_facts(record)
-            is_probe = (model or spec.get("model", "").encode()) in OWN_MODELS
-            if of_tools or is_probe or tenant not in ("", owner.decode(errors="replace")):
+            of_tools = name in OWN_NAMESPACES or record == b"look"
+            only_describes = not counts["blocks"] and read_facts(record)
+            if of_tools or only_describes or tenant not in ("", owner.decode(errors="replace")):
                 continue
             labels = {
                 "tenant": owner.decode(errors="replace"),

@@ -11,8 +11,9 @@ from dataclasses import dataclass, fields, replace
 from typing import Final
 
 from kvstore.config import NODE_POLICY
-from kvstore.demand import NO_MATCHES, Demand, why_no_forecast
+from kvstore.demand import NO_MATCHES, Demand, lasting_shares, traffic_s, why_no_forecast
 from kvstore.errors import InvalidArgument
+from kvstore.replay.trace import times
 from kvstore.replay.workload import Request, summarize
 from kvstore.sim.cache import token_share
 from kvstore.sim.model import ModelBytes
@@ -67,6 +68,8 @@ class Plan:
     doubt: str = ""  # as `LiveCurve.doubt`
     other_policy: str | None = None  # of a trace: shown beside `policy`
     trace_sample: int = 1  # One block in so many of a trace was replayed.
+    includes_engine_hits: bool = True  # The store's share has those of some engines, or of all.
+    no_forecast: str = ""  # It says why `hourly_tokens` is None.
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +88,17 @@ class Prices:
                 raise InvalidArgument(f"--{name.replace('_', '-')} is {value}; it must be above 0")
 
     def monthly_cost(self, size: Size, hourly_tokens: float) -> float:
+        """The memory, and the GPU time of the prefill of all that the store misses."""
+        return self._cost(size, hourly_tokens * (1 - size.hit_ratio))
+
+    def net_monthly_cost(self, size: Size, hourly_tokens: float) -> float:
         """The memory, and the GPU time of the prefill that neither it nor an engine saves."""
+        return self._cost(size, hourly_tokens * size.computed_share)
+
+    def _cost(self, size: Size, hourly_prefill: float) -> float:
         if size.ssd_bytes and self.ssd_price is None:
             raise InvalidArgument("these sizes have an SSD tier; give --ssd-price too")
-        gpus = hourly_tokens * size.computed_share / self.prefill_speed / 3600
+        gpus = hourly_prefill / self.prefill_speed / 3600
         memory = size.dram_bytes * self.dram_price + size.ssd_bytes * (self.ssd_price or 0)
         return memory / GIB + gpus * self.gpu_price * MONTH_HOURS
 
@@ -120,31 +130,28 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
         for point in curve.points
     )
     token_bytes = (curve.dram_bytes + curve.ssd_bytes) / max(1, curve.held_blocks) / block_tokens
-    hourly = _hourly(curve.blocks * block_tokens, curve.window_s)
-    sizes = _with_live_shares(sizes, demand)
-    return Plan(sizes, curve.policy, token_bytes, hourly, curve.window_s, curve.doubt)
+    why = why_no_forecast(traffic_s(demand))
+    hourly = None if why else curve.blocks * block_tokens / curve.window_s * 3600
+    plan = Plan(
+        sizes, curve.policy, token_bytes, hourly, curve.window_s, curve.doubt, no_forecast=why
+    )
+    return _with_live_shares(plan, demand)
 
 
-def _hourly(tokens: float, period_s: float) -> float | None:
-    return None if why_no_forecast(period_s) else tokens / period_s * 3600
-
-
-def _with_live_shares(sizes: tuple[Size, ...], demand: Demand) -> tuple[Size, ...]:
-    """Today's shares are those that the engines have reported, lately if they are not idle. Another
-    size changes the store's by the hits that it gains or loses beyond the engines' own."""
-    recent = demand.recent
-    tokens = recent.prompt_tokens if recent.shares else demand.prompt_tokens
-    today = demand.curve.at(1)
-    if today is None or not any(tokens.values()):
-        return sizes
-    total = sum(tokens.values()) + recent.unsplit_tokens
-    engine, store = tokens["engine"] / total, (tokens["store"] + recent.unsplit_hit_tokens) / total
+def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
+    """Today's shares are those that the engines have reported. Another size changes the store's by
+    the hits that it gains or loses beyond the engines' own."""
+    today, shares = demand.curve.at(1), lasting_shares(demand)
+    if today is None or shares is None:
+        return plan
+    engine, store, is_mixed = shares
 
     def share(size: Size) -> float:
         gain = max(size.hit_ratio, engine) - max(today.hit_ratio, engine)
         return max(0, min(store + gain, 1 - engine))
 
-    return tuple(replace(size, engine_share=engine, store_share=share(size)) for size in sizes)
+    sizes = tuple(replace(of, engine_share=engine, store_share=share(of)) for of in plan.sizes)
+    return replace(plan, sizes=sizes, includes_engine_hits=is_mixed)
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
@@ -181,10 +188,12 @@ def plan_of_trace(
     *,
     on_ssd: bool,
     engine_bytes: int | None = None,
+    busy_s: float | None = None,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
     """`today` are the bytes of DRAM and of SSD, or zeros. The engines' own caches count as one LRU
-    cache of `engine_bytes`, as if a router sent each request to the engine that has its prefix."""
+    cache of `engine_bytes`, as if a router sent each request to the engine that has its prefix.
+    `busy_s` is that of the `Trace`, if the requests are of one."""
     sample = Sample(trace)
     own = None if engine_bytes is None else _hits(sample, "lru", token_bytes, engine_bytes, 0)
     other = NODE_POLICY if policy == "lru" else "lru"
@@ -202,7 +211,10 @@ def plan_of_trace(
         advance()
     summary = summarize(trace)
     period_s = summary.duration_ms / 1000
-    hourly = _hourly(summary.input_tokens, period_s)
+    if busy_s is None:
+        busy_s = times.busy_s(request.timestamp_ms for request in trace)
+    why = why_no_forecast(busy_s)
+    hourly = None if why else summary.input_tokens / period_s * 3600
     return Plan(
         tuple(sizes),
         policy,
@@ -211,6 +223,8 @@ def plan_of_trace(
         period_s,
         other_policy=other,
         trace_sample=sample.step,
+        includes_engine_hits=own is None,
+        no_forecast=why,
     )
 
 

@@ -30,7 +30,7 @@ def test_every_tool_splits_the_prompts_or_says_that_it_cannot(tmp_path):
             return [*tools, fetch(f"{page_of(pool)}/status")]
 
         assert all("do not report their engines' own hits" in each for each in shown())
-        store._native.count_prompts(engine=600, loaded=100, computed=300)
+        store._native.count_prompts(engine=600_000, loaded=100_000, computed=300_000)
         until(lambda: store.demand().recent.shares)
         for each in shown():
             assert ("10.0%" in each, "60.0%" in each, "do not report" in each) == (
@@ -38,7 +38,7 @@ def test_every_tool_splits_the_prompts_or_says_that_it_cannot(tmp_path):
                 True,
                 False,
             )
-        assert 'prompt_tokens_total{source="store"} 100' in fetch(f"{page_of(pool)}/metrics")
+        assert 'prompt_tokens_total{source="store"} 100000' in fetch(f"{page_of(pool)}/metrics")
         plan = json.loads(run("plan", "--connect", at, "--json").splitlines()[-1])
         assert plan["recent"]["shares"] == {"store": 0.1, "engine": 0.6, "computed": 0.3}
         assert [size["store_share"] for size in plan["sizes"] if size["today"]] == [0.1]
@@ -64,6 +64,20 @@ def test_lists_are_cut_and_leave_out_the_tools_namespaces(tmp_path):
         at = ("--connect", pool.master.address)
         assert "And 2 more" in run("explain", *at)
         assert "kvstore" not in run("namespaces", "list", *at)
+
+
+@pytest.mark.slow
+def test_blocks_under_a_tools_model_name_count_and_can_be_cleared(tmp_path):
+    with Pool(tmp_path) as pool:
+        pool.node("")
+        store = pool.store(spec=(spec := replace(SPEC, model=DOCTOR_MODEL)))
+        at = ("--connect", pool.master.address)
+        put(store, 1)
+        until(lambda: read(store, 1))
+        assert store.demand().tokens
+        until(lambda: "doctor" in run("namespaces", "list", *at))
+        assert json.loads(run("tenants", "list", "--json", *at))["tenants"][0]["blocks"]
+        run("namespaces", "clear", spec.namespace_id.hex(), *at)
 
 
 @pytest.mark.parametrize("name", ["team a/b:c", "équipe\n\x1b[2J", "x" * 1024], ids=len)

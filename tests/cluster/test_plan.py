@@ -18,10 +18,12 @@ from test_misses import run
 from test_standby import Replicated
 
 import kvstore
+from kvstore import _core
+from kvstore.demand import demand_of
 from kvstore.replay.record import Recording
 from kvstore.replay.workload import Request, make_trace, read_trace, write_trace
 from kvstore.sim.cache import replay_cache
-from kvstore.sim.plan import plan_of_trace
+from kvstore.sim.plan import plan_of_store, plan_of_trace
 
 LLAMA = {"num_hidden_layers": 32, "num_attention_heads": 32, "hidden_size": 4096}
 LLAMA |= {"num_key_value_heads": 8, "torch_dtype": "bfloat16", "model_type": "llama"}
@@ -250,7 +252,9 @@ def test_a_plan_prices_only_what_the_store_adds_to_the_engines_caches(trace):
     assert (small["store_share"], small["added_hourly_tokens"]) == (0, 0)
     shares = [large[f"{name}_share"] for name in ("engine", "store", "computed")]
     assert shares == pytest.approx([0.25, 0.25, 0.5], abs=0.03)
-    saving = small["monthly_cost"] - 8 - (large["monthly_cost"] - 32)
+    saving = small["net_monthly_cost"] - 8 - (large["net_monthly_cost"] - 32)
+    missed = 8.192 * (1 - small["hit_ratio"])
+    assert small["monthly_cost"] == pytest.approx(8 + missed * 2 * 730, rel=0.001)
     assert saving == pytest.approx(8.192 * large["store_share"] * 2 * 730, rel=0.001)
 
 
@@ -265,11 +269,49 @@ def test_a_sample_of_the_blocks_gives_the_plan_of_all(monkeypatch):
         assert ours.hit_ratio == pytest.approx(right.hit_ratio, abs=0.01)
 
 
-def test_a_plan_forecasts_nothing_from_a_few_seconds(tmp_path):
-    write_trace(tmp_path / "t.jsonl", chats(4, 1, 50))
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [{"timestamp_s": at, "prompt": "a"} for at in (0, 1, 2)],
+        [{"timestamp_s": at, "prompt": "a"} for at in (0, 61, 62, 63)],
+        [{"timestamp_s": 0, "messages": [{"role": "user"}, {"role": "assistant"}] * 20}],
+    ],
+    ids=["a burst", "a pause", "assumed gaps"],
+)
+def test_a_plan_forecasts_nothing_from_a_few_seconds(tmp_path, rows):
+    (tmp_path / "t.jsonl").write_text(json.dumps(rows))
     asked = ["plan", tmp_path / "t.jsonl", "--token-bytes", "1KiB"]
     assert "saved/h" not in run(*asked)
-    assert "a forecast needs 60 s" in run(*asked, *PRICES, code=2)
+    assert "costs are left out: a forecast needs 60 s" in run(*asked, *PRICES)
+
+
+def live(prompts, recent):
+    """A store that has found 800,000 of a million tokens in six hours."""
+    missed = [200_000] + [0] * (len(_core.CAUSES) - 1)
+    unread = [0] * len(_core.UNREAD_CAUSES)
+    space = (b"id", b"", b"m", SPEC.canonical(), 1, 800_000, 0, missed, unread, prompts, recent)
+    curve = (MIB, 0, "lru", [(MIB, 0.8, True)], 100, 10**6, 21_600, 0, 0.8)
+    return demand_of(([space], curve, 21_600, "lru", 0))
+
+
+@pytest.mark.parametrize(
+    ("prompts", "recent", "expected"),
+    [
+        ((10, 0, 0), (300, (10, 0, 0), 9000, 7000), (0.8, True, 8990)),
+        ((600_000, 200_000, 200_000), (300, (0, 0, 0), 9000, 7000), (0.2, True, 9000)),
+        ((600_000, 200_000, 200_000), (1, (0, 0, 90), 100, 0), (0.2, False, 0)),
+    ],
+    ids=["a mixed fleet", "a rollback", "one cold request"],
+)
+def test_a_live_plan_takes_its_shares_from_all_traffic(prompts, recent, expected):
+    plan = plan_of_store(demand := live(prompts, recent), on_ssd=False)
+    share = plan.sizes[0].store_share
+    assert (share, plan.includes_engine_hits, demand.recent.unsplit_tokens) == expected
+
+
+def test_a_live_plan_forecasts_nothing_from_a_burst_after_idle_hours():
+    demand = live((0, 0, 0), (2, (0, 0, 0), 999_000, 800_000))
+    assert plan_of_store(demand, on_ssd=False).hourly_tokens is None
 
 
 def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):
