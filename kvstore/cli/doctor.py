@@ -349,7 +349,12 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             way, usage = store.transport, store.usage()
             if came:  # The network works, so only a disk can fail the removal.
                 advice = CAUSES["disk_off"].remedy
-            store.remove(name)
+            try:
+                store.remove(name)
+            except KvstoreError:
+                usage = store.usage()
+                if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
+                    raise  # A disk that is off is named below.
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)
     if not came:

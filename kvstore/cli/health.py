@@ -77,10 +77,11 @@ def health_at(servers: str, token: bytes) -> Health:
         nodes = [node | best.verdict["nodes"].get(node["address"], {}) for node in nodes]
         problems = _problems_in(best.verdict)
         problems += (found for each in answers for found in _own_problems(each))
+        problems += (problem("master_behind", of.address) for of in masters if of.behind)
         masters = _masters_in(best.verdict)
     else:
         if not masters and not sums["index_bytes"]:
-            nodes = [node | {"version": best.version} for node in nodes]
+            nodes = [node | {"version": f"{best.version}.x"} for node in nodes]
         if best.leader and all(each.role != "leader" for each in masters):
             masters.append(MasterStanding(best.leader, role="leader"))
         problems = diagnose(nodes, masters)

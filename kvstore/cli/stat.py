@@ -89,6 +89,8 @@ def _look(address: str, token: bytes) -> _Look:
     try:
         health = health_at(address, token)
     except NodeUnavailable as error:
+        if "refused" not in str(error) or address.endswith(f":{NODE_PORT}"):
+            raise
         raise NodeUnavailable(
             f"{error}; a node without a master is asked by its own address: "
             f"kvstore stat 127.0.0.1:{NODE_PORT}"
@@ -198,7 +200,7 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
     where = f"an index of {size_text(sums['index_bytes'])}" if sums["index_bytes"] else "memory"
     yield f"{counted(sums['keys'], 'block')} in {where}"
     if short := sum(node["short_blocks"] for node in nodes):
-        yield f"{counted(short, 'block is', 'blocks are')} short of replicas"
+        yield f"{counted(short, 'copy of a block is', 'copies of blocks are')} short of replicas"
     if copied := sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]()):
         reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())
         yield f"copied between nodes: {reasons}"

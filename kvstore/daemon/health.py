@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
@@ -162,6 +162,14 @@ def diagnose(
 ) -> list[Problem]:
     """All that is wrong at this moment. A node lacks the facts that its server does not tell."""
     found = [*(each for node in nodes for each in _of_node(node)), *_of_masters(masters)]
+    if draining := [node["address"] for node in nodes if node.get("draining")]:
+        remedy = (
+            f"Draining nodes take no replicas: {listed(draining)}. Unless the number falls, run "
+            "kvstore drain --cancel for one, or add a node on another host."
+        )
+        found = [
+            replace(of, remedy=remedy) if of.cause == "replicas_missing" else of for of in found
+        ]
     if not nodes:
         found.append(problem("no_nodes"))
     if failed_removals:

@@ -51,7 +51,9 @@ def test_replicas_come_back_after_each_kill(pool):
     assert [read(reader, chain) for chain in range(8)] == [CHAIN_BLOCKS] * 8
     last = nodes[0].address
     until(lambda: pool.states()[last]["short_blocks"] == 8 * CHAIN_BLOCKS, 30)
-    assert "128 blocks are short of replicas" in command("stat", pool.master.address).stdout
+    assert (
+        "128 copies of blocks are short of replicas" in command("stat", pool.master.address).stdout
+    )
     assert f'kvstore_member_short_blocks{{node="{last}"}} 128.0' in metrics_of(pool.master)
     joined = pool.node("e", metrics="127.0.0.1:0")
     until(lambda: pool.blocks_at(joined) == 8 * CHAIN_BLOCKS, 30)

@@ -104,6 +104,32 @@ def test_one_stall_of_etcd_is_no_problem(verdict):
     assert verdict(9, "a", trouble="late").keys() == {"no_leader", "state_unavailable"}
 
 
+def test_missing_replicas_name_the_drains():
+    node = {"disks_off": 0, "short_blocks": 5}
+    (found,) = diagnose([node | {"address": at, "draining": at != "a"} for at in "abc"], [])
+    assert ("b, c" in found.remedy, "drain --cancel" in found.remedy) == (True, True)
+
+
+@pytest.mark.parametrize("why", ["Connection refused", "timed out"])
+def test_another_address_is_advised_only_if_nothing_listens(why):
+    with mock.patch("kvstore.cli.stat.health_at", side_effect=kvstore.NodeUnavailable(why)):
+        assert ("its own address" in run("stat", "127.0.0.1:1", code=2)) == ("refused" in why)
+
+
+def test_doctor_names_a_dead_disk_and_not_its_own_removal():
+    with mock.patch("kvstore.connect") as connect, mock.patch("os.urandom", bytes):
+        store = connect.return_value.__enter__.return_value
+        store.usage.return_value.ssd_on = False
+        store.remove.side_effect = kvstore.NodeUnavailable("call again")
+        found = doctor.member({"address": "n", "reached_at": "n"}, b"").found
+    assert found == "its SSD tier is off"
+
+
+def test_a_single_node_does_not_tell_its_patch_level(tmp_path):
+    with NodeProcess(tmp_path) as node:
+        assert health_at(node.address, b"").nodes[0]["version"].endswith(".x")
+
+
 def test_a_dead_master_is_named_once():
     told = [problem("master_silent", "pod-1:7500")]
     for addresses in (["10.0.0.1:7500"], ["10.0.0.1:7500", "10.0.0.2:7500"]):

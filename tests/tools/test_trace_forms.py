@@ -341,6 +341,29 @@ def test_empty_cells_select_no_form(load):
     assert load(table).found.startswith("Mooncake")
 
 
+def test_a_text_that_holds_a_request_gives_a_warning(load):
+    for inner, warns in (({"messages": ASKED}, True), (ASKED, True), ({"a": 1}, False)):
+        warnings = load([{"input": json.dumps(inner)}], rate=1).warnings
+        assert ("read as plain text" in "".join(warnings)) == warns
+
+
+def test_a_chat_is_not_called_one_vendors(load):
+    assert load([{"input": ASKED}], rate=1).found.startswith("chat requests")
+
+
+@pytest.mark.parametrize(
+    ("times", "words"),
+    [
+        ((UNIX_S, 0, UNIX_S), ":2: .* no Unix time in s"),
+        ((UNIX_S * 1000, UNIX_S, UNIX_S), ":1: .* no Unix time in s"),
+        (("20260102100000",), ":1: .* a date without separators"),
+    ],
+)
+def test_a_time_that_no_unit_fits_is_named(load, times, words):
+    with pytest.raises(InvalidArgument, match=words):
+        load([{"time": time, "prompt": "a"} for time in times])
+
+
 def test_the_reader_gives_tuples(load):
     assert {type(request.hash_ids) for request in load(FORMS["ms"]).requests} == {tuple}
 

@@ -180,7 +180,7 @@ class Forms:
             if field == "conversations" or (is_answered and not is_request):
                 yield from self._whole_chat(row, field, messages)
                 return
-            prompts = [("OpenAI's chat form", self._prompt_of(messages))]
+            prompts = [("chat requests", self._prompt_of(messages))]
         elif isinstance(first, list | str) and not fields.is_number(first):  # It is a batch.
             prompts = [self._prompt(row | {field: each}, field) for each in value]
         else:
@@ -197,6 +197,11 @@ class Forms:
             return "a log of token ids", fields.ids(row, field)
         if not isinstance(text, str):
             raise BadRow(f"{field} must be text, token ids or messages")
+        if _holds_request(text):
+            self._warn(
+                f"{field} holds a request or messages as JSON, but is read as plain text; "
+                "a request belongs in body, and messages in a list"
+            )
         if field == "instruction":
             question = f"{text}\n{row['input']}" if row.get("input") else text
             return "Alpaca's form", self._prompt_of(question_of(row, question))
@@ -277,6 +282,12 @@ def _unwrapped(row: Row) -> Row:
         if isinstance(inner := nested(Cell(value) if isinstance(value, str) else value), dict):
             row = row | {name: None} | inner
     return row
+
+
+def _holds_request(text: str) -> bool:
+    inner = nested(Cell(text))
+    first = inner[0] if isinstance(inner, list) and inner else inner
+    return isinstance(first, dict) and first_of(first, "role", "from", *COLUMNS) is not None
 
 
 def _is_alpaca(row: Row) -> bool:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Final
 
 from kvstore.errors import InvalidArgument
@@ -15,7 +16,9 @@ from kvstore.replay.trace.forms import Turn
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
 TURN_GAP_S: Final = 60  # between a session's turns, where the file does not say
 PAUSE_S_MAX: Final = 10  # No more of a pause counts as traffic.
+_YEAR_MS: Final = 365 * 86_400_000
 _UNIX_MS: Final = (1e12, 4e12)  # the years 2001 to 2096
+_COMPACT_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d([0-5]\d){1,2}")
 _SERIAL_DAYS: Final = (36_526, 73_051)  # 2000 to 2099, as spreadsheets count days
 
 
@@ -102,6 +105,10 @@ def _scale(
         if _UNIX_MS[0] <= least * scale_ms <= most * scale_ms < _UNIX_MS[1]:
             return scale_ms, f"Unix times in {unit}"
     unit = first.usual_unit
+    if misfit := _misfit(timed, numbers):
+        if not unit:
+            raise InvalidArgument(f"{name}:{misfit}")
+        warn(f"line {misfit}")
     if not unit:
         raise InvalidArgument(
             f"{name}: its times run from {least:g} to {most:g}, which does not tell their unit; "
@@ -117,3 +124,22 @@ def _scale(
             "the times have fractions, and are read as ms; if they are seconds, give --time-unit s"
         )
     return UNIT_MS[unit], f"times in {unit}"
+
+
+def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
+    """The line and the fault of a time that no unit would mend; empty if there is none."""
+    if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
+        return (
+            f"{timed[0].line}: the time looks like a date without separators; "
+            "write it as 2026-01-31T08:00:00Z"
+        )
+    for unit, scale_ms in UNIT_MS.items():
+        fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
+        if 2 * sum(fits) < len(fits):
+            continue
+        # Times that count from 0 in a small unit may pass through that range, but over years.
+        usual = list(compress(numbers, fits))
+        if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
+            line = timed[fits.index(False)].line
+            return f"{line}: unlike others, this is no Unix time in {unit}; mend or remove the row"
+    return ""
