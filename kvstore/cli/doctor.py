@@ -56,7 +56,8 @@ MEMBER_TIMEOUT_S: Final = 5.0
 DRIVE_WRITES_MAX: Final = 3  # a day, as in the shipped alert
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")
-STILL_WORKS: Final = ("node_slow", "replicas_missing", "mixed_versions")  # These are notes.
+# These causes are notes.
+STILL_WORKS: Final = ("nodes_lost", "node_slow", "replicas_missing", "mixed_versions")
 STATES: Final = {"ok": "green", "note": "yellow", "broken": "red"}
 
 
@@ -348,7 +349,12 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             way, usage = store.transport, store.usage()
             if came:  # The network works, so only a disk can fail the removal.
                 advice = CAUSES["disk_off"].remedy
-            store.remove(name)
+            try:
+                store.remove(name)
+            except KvstoreError:
+                usage = store.usage()
+                if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
+                    raise  # A disk that is off is named below.
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)
     if not came:
