@@ -51,6 +51,7 @@ MODULES = {
 }
 WORKLOADS = {name: module for module, names in MODULES.items() for name in names.split()}
 NAMESPACES = {
+    "compare": "unshare -rn",
     "pooling": "unshare -rm",
     "sizes": "unshare -rn",
     "network": "unshare -rnmpf --mount-proc --kill-child",

@@ -38,6 +38,18 @@ main(*sys.argv[1:])
 """
 
 
+def set_up_network() -> None:
+    """The workload has a network namespace of its own. Mooncake needs a NIC besides loopback.
+
+    Some hosts default to BBR, which paces even loopback. Reno does not, like Linux's usual CUBIC,
+    and every namespace may choose it.
+    """
+    commands = "link set lo up\nlink add v0 up type veth peer name v1\nlink set v1 up\n"
+    commands += "address add 10.77.0.1/24 dev v0\n"
+    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+    Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
+
+
 def mooncakes() -> Iterator[tuple[str, dict[str, str]]]:
     """Yields the name and the environment of each release, with each number of threads."""
     engines = os.environ.get("KVSTORE_ENGINES")
@@ -88,6 +100,7 @@ def compare(run: Run, plot: Path | None = None) -> None:
     examples/setup_engines_cpu.sh fills it, or else from this environment.
     --plot draws the sides that use TCP into an SVG file.
     """
+    set_up_network()
     with ExitStack() as stack:
         peers = {name: contender(stack, run, "mooncake", **own) for name, own in mooncakes()}
         if not peers:
