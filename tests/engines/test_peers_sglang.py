@@ -233,7 +233,7 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
 @pytest.mark.parametrize("sglang", sorted({SGLANG, "sglang-0.5.23"}))
 def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
     """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
-    with NodeProcess(tmp_path, dram=64 * MIB, policy="lru") as node:  # One check knows its order.
+    with NodeProcess(tmp_path, dram=32 * MIB, policy="lru") as node:  # One check knows its order.
         script, environment = (
             Path(__file__).with_name("sglang_pools.py"),
             environment_with(tmp_path, sglang),
@@ -261,7 +261,7 @@ def test_adaptive_keeps_whole_prompts_of_several_host_pools(tmp_path, model):
     )
     ratios = {}
     for policy in ("lru", "adaptive"):
-        with NodeProcess(tmp_path, dram=32 * MIB, policy=policy) as node:
+        with NodeProcess(tmp_path, dram=64 * MIB, policy=policy) as node:
             said = output_of(PYTHON, script, node.address, model, environment=environment)
         ratios[policy] = float(said.split()[-1])
     print(ratios)
