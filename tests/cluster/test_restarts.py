@@ -389,8 +389,11 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
         time.sleep(2)  # The surveys that the joins have started end.
         for chain in range(200):
             put(store, chain)
-        time.sleep(0.5)
-        before = {block.key for block in store.list()}
+        before = set()
+        # A full SSD goes on evicting after the last put, as fast as its journal is written.
+        while (listed := {block.key for block in store.list()}) != before:
+            before = listed
+            time.sleep(3)
         counts = [pool.blocks_at(node) for node in nodes]
         assert all(pool.store(node.address).usage().ssd_written_bytes > 32 * MIB for node in nodes)
         over, found = threading.Event(), []
