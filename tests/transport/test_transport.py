@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from builders import ANY, MIB, Bytes, block, blocks, is_block, names
+from nodes import until
 from ways import LATE, PLAIN, SEED, WAYS, Way
 
 import kvstore
@@ -172,6 +173,7 @@ def test_a_chain_is_matched_and_skipped_by_its_leading_run(way: Way) -> None:
                 assert hit.read(list(got)).ok
             assert hit.held
             assert all(is_block(got[i], skip + i) for i in range(10 - skip))
+            until(lambda: store.usage().leased_blocks == 0)  # A release awaits no reply.
         assert store.remove(keys[6:7]) == 1
         assert store.match_prefix(keys).blocks == 6
         assert list(store.get(keys, room_for(blocks(range(10), 700)))).index(Status.MISS) == 6
