@@ -345,7 +345,7 @@ def unsplit_text(recent: Recent) -> str:
 
 def why_no_forecast(period_s: float) -> str:
     """Empty if traffic of this length bears a forecast: a fifth of the recent period does."""
-    least_s = _core.timing_s("recent_demand") / 5
+    least_s = _core.timing_s("recent_period") / 5
     if period_s >= least_s:
         return ""
     return f"a forecast needs {least_s:g} s of traffic, and there are {duration_text(period_s)}"

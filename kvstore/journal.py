@@ -187,7 +187,7 @@ class Journal:
 
     def _keep(self, disk: int) -> None:
         while not self._over:
-            number, changes = self._node.ssd_news(disk, int(PAUSE_S * 1e9))
+            number, changes = self._node.ssd_journal_batch(disk, int(PAUSE_S * 1e9))
             if changes and self._write_in_the_end(disk, changes):
                 self._node.ssd_journaled(disk, number)
 

@@ -104,18 +104,18 @@ class FakeNode {
   void send(wire::Report report) {
     report.node = number_;
     report.state.load = {true, 60'000 * kMillisecond};
-    report.copies.survey = survey_;
-    report.copies.survey_ends = survey_ != 0;
-    report.news_seen = news_seen_;
+    report.copies.scan = scan_;
+    report.copies.scan_ends = scan_ != 0;
+    report.updates_seen = news_seen_;
     const auto reply = ask<wire::Reported>(*link_, report);
-    survey_ = reply.copies.survey;
-    news_seen_ = reply.news_seen;
+    scan_ = reply.copies.scan;
+    news_seen_ = reply.updates_seen;
   }
   const uint64_t epoch_;
   const std::unique_ptr<Link> link_ = connect_to_master();
   std::mutex mutex_;
   uint32_t number_ = 0;
-  uint64_t first_ = 0, survey_ = 0, news_seen_ = 0;
+  uint64_t first_ = 0, scan_ = 0, news_seen_ = 0;
   bool dead_ = false;
 };
 

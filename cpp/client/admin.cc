@@ -44,7 +44,7 @@ AdminClient::AdminClient(std::vector<Address> addresses, const Token& token, Nan
   options.timeout = options.locate = timeout;
   options.wait = false;  // So the handshake has no more than the timeout.
   Failure failure;
-  session_ = NodeSession::connect(options, std::make_shared<Keeper>(), &failure);
+  session_ = NodeSession::connect(options, std::make_shared<MaintenanceThread>(), &failure);
   if (failure.io == Io::kDone) return;
   throw_as(failure.io == Io::kRefused ? std::errc::permission_denied : std::errc::not_connected,
            failure.text());
@@ -84,8 +84,8 @@ wire::SessionsAre AdminClient::sessions() {
 
 constexpr const char* kNoCauses = " is older than 0.3, and counts no causes; upgrade it";
 
-wire::DemandIs AdminClient::demand() {
-  return ask<wire::DemandIs>(wire::AskDemand{}, 3, kNoCauses);
+wire::HitStatsReply AdminClient::hit_stats() {
+  return ask<wire::HitStatsReply>(wire::AskHitStats{}, 3, kNoCauses);
 }
 
 wire::Recorded AdminClient::record() { return ask<wire::Recorded>(wire::Record{}, 3, kNoCauses); }

@@ -19,7 +19,7 @@ class AdminClient {
   wire::NodesAre nodes();  // A single node describes itself as a master would.
   wire::Draining drain(const wire::Drain& request);
   wire::SessionsAre sessions();
-  wire::DemandIs demand();
+  wire::HitStatsReply hit_stats();
   wire::Recorded record();
   std::string call(std::string request);  // (kvstore/master/calls.py)
 

@@ -14,9 +14,9 @@ constexpr size_t kInTurnMax = 2;  // So many nodes that answer are called withou
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
 
 void report_failure(const Removal& removal, NodeSession& master) {
-  wire::Tally tally;
-  tally.complaints = {{}, removal.blocking(), 1};
-  master.owe_tally(std::move(tally), false);
+  wire::ClientCounters client_counters;
+  client_counters.complaints = {{}, removal.blocking(), 1};
+  master.queue_counters(std::move(client_counters), false);
 }
 
 // The values of the leading keys, up to the first that has gone meanwhile.
@@ -93,7 +93,7 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
     if (applied.results.size() != keys.size()) uncertain += applied.count;
     for (size_t i = 0; applied.results.size() == keys.size() && i < keys.size(); ++i)
       removed.results[i] |= applied.results[i];
-    return {applied.lasts ? Answer::kApplied : Answer::kMayNotLast, applied.roster};
+    return {applied.lasts ? Answer::kApplied : Answer::kMayNotLast, applied.member_records};
   });
   for (const uint8_t result : removed.results) removed.count += result & wire::Applied::kDone;
   if (uncertain > 0) {
@@ -143,7 +143,7 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
         const bool is_there = master.answers() || master.late();
         const auto located =
             removal.asks_master()
-                ? map_.fetch_roster({}, is_there ? master.default_wait() : map_.match_wait())
+                ? map_.fetch_membership({}, is_there ? master.default_wait() : map_.match_wait())
                 : std::nullopt;
         if (!map_.has_map()) throw_unavailable(map_.why_unknown());
         removal.on_list(map_.member_list(located, &members), monotonic_now());
@@ -222,7 +222,7 @@ std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nano
 wire::Located AllNodes::settled_list(KeySpan keys) {
   NodeSession& master = map_.master();
   for (const Deadline wait = master.default_wait();; pause_for(timing.cluster_retry)) {
-    auto located = map_.fetch_roster(keys, wait);
+    auto located = map_.fetch_membership(keys, wait);
     if (located && (located->settled || (located->durable && located->complete_in == 0)))
       return std::move(*located);
     if (check_deadline(wait) != Io::kDone || (!located && !master.fail_over())) {

@@ -19,7 +19,7 @@ namespace kvstore {
 // The GPU that has a call's blocks, and events for the work on their CUDA streams before the call.
 struct DeviceUse {
   const Device* device = nullptr;
-  std::vector<std::unique_ptr<DeviceMark>> marks;
+  std::vector<std::unique_ptr<DeviceEvent>> marks;
 };
 
 // `gpu` is null for host memory. If the GPU fails, the outcome has a `device_error`, and what was

@@ -171,7 +171,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1)
-    take_census({keys, 0, {}, {}, 0, false}, nullptr, {asked_by, limits.cancelled});
+    check_existence({keys, 0, {}, {}, 0, false}, nullptr, {asked_by, limits.cancelled});
   const auto asking = [&] {
     return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
   };

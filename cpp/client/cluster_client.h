@@ -13,12 +13,12 @@
 #include <vector>
 
 #include "client/all_nodes.h"
-#include "client/chain_heads.h"
-#include "client/put_plan.h"
+#include "client/long_prefixes.h"
+#include "client/put_placement.h"
 
 namespace kvstore {
 
-using LongHead = ChainHeads<ClusterMap>::LongHead;
+using LongPrefix = LongPrefixes<ClusterMap>::LongPrefix;
 
 class ClusterClient final : public Transport {
  public:
@@ -27,9 +27,9 @@ class ClusterClient final : public Transport {
   using Members = ClusterMap::Members;
   using Run = ClusterMap::Run;
 
-  ClusterClient(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
+  ClusterClient(std::shared_ptr<NodeSession> master, std::shared_ptr<MaintenanceThread> maintenance,
                 std::shared_ptr<Copier> copier)
-      : map_(std::move(master), std::move(keeper), std::move(copier)) {}
+      : map_(std::move(master), std::move(maintenance), std::move(copier)) {}
   ~ClusterClient() override { ClusterClient::end(); }
 
   const char* name() const override { return "cluster"; }
@@ -66,8 +66,8 @@ class ClusterClient final : public Transport {
                  const CallLimits& limits) override;
   Matched match(Keys keys, size_t skip, uint16_t ranks) override;
   wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
-  void tally(wire::Tally tally) override {
-    map_.master().owe_tally(std::move(tally), map_.is_cut_off());
+  void client_counters(wire::ClientCounters client_counters) override {
+    map_.master().queue_counters(std::move(client_counters), map_.is_cut_off());
   }
   wire::Explained explain(Keys keys, uint16_t ranks) override;
   wire::Watched watch(Keys keys) override;
@@ -94,7 +94,7 @@ class ClusterClient final : public Transport {
   uint32_t clear(uint32_t) override { return all_nodes_.clear(); }
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  wire::DemandIs demand() override { return ask_demand(map_.master()); }
+  wire::HitStatsReply hit_stats() override { return ask_hit_stats(map_.master()); }
   std::string audit() override;
   bool settle(Nanos deadline) override;
   std::vector<BlockKey> take_evicted() override { return {}; }
@@ -110,18 +110,19 @@ class ClusterClient final : public Transport {
 
   // cluster_put.cc
   // What the cluster has of a put's blocks.
-  struct Census {
-    std::vector<size_t> fresh;         // the items that nobody holds
-    std::vector<BlockKey> short_keys;  // of those that too few nodes hold
-    uint32_t replicas = 0;             // the fewest that a held block has, or else the wanted count
+  struct ExistenceCheck {
+    std::vector<size_t> fresh;                    // the items that nobody holds
+    std::vector<BlockKey> under_replicated_keys;  // of those that too few nodes hold
+    uint32_t replicas = 0;  // the fewest that a held block has, or else the wanted count
   };
   // `head` is null unless the put's head is long.
-  Census take_census(const PutRequest& request, LongHead* head, const CallLimits& limits);
+  ExistenceCheck check_existence(const PutRequest& request, LongPrefix* head,
+                                 const CallLimits& limits);
   bool expects_new(const PutRequest& request);
   void warn_of_unknown_node(const std::string& address, const CallLimits& limits);
   void ask_for_replicas(std::vector<BlockKey> keys);
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
-  Members targets(const PutRequest& request, size_t item, const LongHead* head,
+  Members targets(const PutRequest& request, size_t item, const LongPrefix* head,
                   const CallLimits& limits);
   // The part that a put and a put in parts share. `send` gives a node the request for some items.
   using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
@@ -129,12 +130,12 @@ class ClusterClient final : public Transport {
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                    const Send& send);
   size_t chain_share(const PutRequest& request, std::span<const size_t> items,
-                     const MemberPtr& member, const LongHead* head);
+                     const MemberPtr& member, const LongPrefix* head);
   // cluster_get.cc
-  struct Plan;
-  Plan plan_from_cache(Keys keys);
-  Plan plan_from_master(Keys keys, const std::vector<size_t>& items,
-                        const std::vector<Members>& failed, const CallLimits& limits);
+  struct Sources;
+  Sources sources_from_cache(Keys keys);
+  Sources sources_from_master(Keys keys, const std::vector<size_t>& items,
+                              const std::vector<Members>& failed, const CallLimits& limits);
   std::vector<bool> located(Keys keys, const Deadline& wait);
   void require_answer();
   // These two return a holder of the first key, or null, and how many of the keys it may have.
@@ -150,7 +151,7 @@ class ClusterClient final : public Transport {
   ClusterMap map_;
   SessionPins pins_;
   AllNodes all_nodes_{map_, pins_};
-  ChainHeads<ClusterMap> heads_{map_};
+  LongPrefixes<ClusterMap> prefixes_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};

@@ -199,7 +199,7 @@ std::vector<bool> ClusterClient::match_each(Keys keys) {
 // ---- get ---------------------------------------------------------------------------------------
 
 // One round of a get.
-struct ClusterClient::Plan {
+struct ClusterClient::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
   std::vector<size_t> left;  // the items for the next round
   bool others = false;       // There may be nodes to fail over to.
@@ -215,14 +215,14 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
   GetOutcome outcome = GetOutcome::all(keys.size(), Status::kMiss);
   std::vector<Members> failed(keys.size());
   const bool parallel = total_bytes(blocks) >= kParallelBytes;
-  for (Plan plan = plan_from_cache(keys);;
-       plan = plan_from_master(keys, plan.left, failed, limits)) {
+  for (Sources sources = sources_from_cache(keys);;
+       sources = sources_from_master(keys, sources.left, failed, limits)) {
     const std::vector<std::pair<MemberPtr, std::vector<size_t>>> shares(
-        std::move_iterator(plan.by_node.begin()), std::move_iterator(plan.by_node.end()));
+        std::move_iterator(sources.by_node.begin()), std::move_iterator(sources.by_node.end()));
     std::vector<GetOutcome> got(shares.size());
     at_nodes(shares.size(), parallel, [&](size_t i) {
       const auto& [member, items] = shares[i];
-      const CallLimits own = share(limits, plan.others || (!parallel && i + 1 < shares.size()));
+      const CallLimits own = share(limits, sources.others || (!parallel && i + 1 < shares.size()));
       if (limits.waits) map_.await_any({&member, 1}, map_.wait_of(own));
       const auto client = map_.client_of(*member);
       got[i] = GetOutcome::all(items.size(), Status::kUnavailable);
@@ -245,17 +245,17 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
         outcome.bytes[items[i]] = here.bytes[i];
         if (here.statuses[i] == Status::kOk) continue;
         failed[items[i]].push_back(member);
-        plan.left.push_back(items[i]);
+        sources.left.push_back(items[i]);
       }
     }
-    if (plan.left.empty() || early_end(limits) != Status::kOk) return outcome;
-    std::ranges::sort(plan.left);
+    if (sources.left.empty() || early_end(limits) != Status::kOk) return outcome;
+    std::ranges::sort(sources.left);
   }
 }
 
-ClusterClient::Plan ClusterClient::plan_from_cache(Keys keys) {
-  Plan plan;
-  plan.others = map_.size() > 1;
+ClusterClient::Sources ClusterClient::sources_from_cache(Keys keys) {
+  Sources sources;
+  sources.others = map_.size() > 1;
   // Keys that the cache has dropped between two of one node are likely there too. In a later round
   // they might be gone, since the promotion of the others evicts.
   std::vector<uint32_t> numbers(keys.size());
@@ -265,22 +265,23 @@ ClusterClient::Plan ClusterClient::plan_from_cache(Keys keys) {
     if (numbers[i] == numbers[known]) std::fill(&numbers[known], &numbers[i], numbers[i]);
     known = i;
   }
-  std::vector<size_t>* items = &plan.left;
+  std::vector<size_t>* items = &sources.left;
   uint32_t number = ClusterMap::kUnknown;
   for (size_t i = 0; i < keys.size(); ++i) {
     if (const uint32_t next = numbers[i]; std::exchange(number, next) != next) {
       const MemberPtr member = map_.member(number);
-      items = member && map_.client_of(*member) ? &plan.by_node[member] : &plan.left;
+      items = member && map_.client_of(*member) ? &sources.by_node[member] : &sources.left;
     }
     items->push_back(i);
   }
-  return plan;
+  return sources;
 }
 
-ClusterClient::Plan ClusterClient::plan_from_master(Keys keys, const std::vector<size_t>& items,
-                                                    const std::vector<Members>& failed,
-                                                    const CallLimits& limits) {
-  Plan plan, last_resort;
+ClusterClient::Sources ClusterClient::sources_from_master(Keys keys,
+                                                          const std::vector<size_t>& items,
+                                                          const std::vector<Members>& failed,
+                                                          const CallLimits& limits) {
+  Sources sources, last_resort;
   size_t at = 0;
   MemberPtr holder;
   const std::vector<BlockKey> asked = pick(keys, items);
@@ -296,14 +297,14 @@ ClusterClient::Plan ClusterClient::plan_from_master(Keys keys, const std::vector
         if (late == run.late.end()) continue;
         last_resort.by_node[*late].push_back(items[at]);
         last_resort.others |= run.late.size() > 1;
-        plan.left.push_back(items[at]);
+        sources.left.push_back(items[at]);
         continue;
       }
-      plan.by_node[holder].push_back(items[at]);
-      plan.others = plan.others || run.holders.size() > tried.size() + 1;
+      sources.by_node[holder].push_back(items[at]);
+      sources.others = sources.others || run.holders.size() > tried.size() + 1;
     }
   }
-  return plan.by_node.empty() ? last_resort : plan;
+  return sources.by_node.empty() ? last_resort : sources;
 }
 
 // ---- leases ------------------------------------------------------------------------------------

@@ -77,9 +77,9 @@ bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
 // The master has counted what it knows to be held, also where this client cannot get it.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;
-  wire::Tally tally;
-  tally.unread[static_cast<size_t>(Unread::kUnreachable)] = counted_hits - reachable;
-  master_->owe_tally(std::move(tally), true);
+  wire::ClientCounters client_counters;
+  client_counters.unread[static_cast<size_t>(Unread::kUnreachable)] = counted_hits - reachable;
+  master_->queue_counters(std::move(client_counters), true);
 }
 
 ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool run,
@@ -170,7 +170,7 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
       if (at >= on_disk) next.on_disk.push_back(member);
     }
     if (next.holders.empty() && !held.nodes.empty())
-      cut_off_until_.store(monotonic_now() + timing.location_life);
+      cut_off_until_.store(monotonic_now() + timing.location_ttl);
     if (run && next.holders.empty()) break;
     if (next.blocks > 0) runs.push_back(std::move(next));
   }
@@ -196,12 +196,12 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 }
 
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
-  const Nanos load_life = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
-                                     timing.load_life_min, timing.load_life_max / 2);
+  const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond, timing.load_ttl_min,
+                                    timing.load_ttl_max / 2);
   // A master before wire 4 tells the disks' ids only with all nodes.
   message.map_version =
-      message.wants_roster && master_->wire_version() < 4 ? 0 : map_version_.load();
-  message.wants_states = monotonic_now() - loads_at_.load() > load_life;
+      message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
+  message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
   wire::Located located;
@@ -312,7 +312,7 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
 
 // While the master is away, what is remembered is the best that there is.
 void ClusterMap::expire() {
-  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.location_life);
+  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.location_ttl);
   if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
     generation_.store(generation, std::memory_order_relaxed);
 }

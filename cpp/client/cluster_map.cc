@@ -18,9 +18,10 @@ constexpr size_t kFanOutMax = 16;
 
 }  // namespace
 
-ClusterMap::ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
+ClusterMap::ClusterMap(std::shared_ptr<NodeSession> master,
+                       std::shared_ptr<MaintenanceThread> maintenance,
                        std::shared_ptr<Copier> copier)
-    : master_(std::move(master)), keeper_(std::move(keeper)), copier_(std::move(copier)) {
+    : master_(std::move(master)), maintenance_(std::move(maintenance)), copier_(std::move(copier)) {
   if (master_->master()) fetch(master_->default_wait(master_->options().connect_timeout()));
 }
 
@@ -33,7 +34,7 @@ void ClusterMap::end() {
     if (client != nullptr) client->end();
   });
   master_->end();
-  keeper_->remove(this);
+  maintenance_->remove(this);
 }
 
 void ClusterMap::fan_out(size_t count, const std::function<void(size_t)>& work) {
@@ -101,18 +102,24 @@ std::string ClusterMap::why_unknown() const {
 }
 
 // Only a fresh list of a master before wire 4 says which nodes keep blocks.
-MemberList ClusterMap::member_list(const std::optional<wire::Located>& roster,
+MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
   *members = members_;
-  MemberList list{{}, roster.has_value(), master_->wire_version() >= 4, roster_, any_forgotten_, 0,
-                  {}, stores_removals_};
-  if (roster) {
-    list.roster = roster->roster;
-    list.complete_in = roster->complete_in;
-    list.forgotten = roster->forgotten;
+  MemberList list{{},
+                  member_records.has_value(),
+                  master_->wire_version() >= 4,
+                  member_records_,
+                  any_forgotten_,
+                  0,
+                  {},
+                  stores_removals_};
+  if (member_records) {
+    list.member_records = member_records->member_records;
+    list.complete_in = member_records->complete_in;
+    list.forgotten = member_records->forgotten;
     // Another thread has had another list meanwhile.
-    if (roster->map_version != map_version_.load())
+    if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
   for (const MemberPtr& member : members_) {
@@ -135,15 +142,15 @@ void ClusterMap::await_any(std::span<const MemberPtr> members, const Deadline& w
 
 void ClusterMap::fetch_in_background() {
   const auto round = [this] {
-    if (fetch_wanted_.exchange(false)) fetch(master_->keeper_wait());
-    return master_->answers() ? Keeper::State::kIdle : Keeper::State::kSilent;
+    if (fetch_wanted_.exchange(false)) fetch(master_->maintenance_wait());
+    return master_->answers() ? MaintenanceThread::State::kIdle : MaintenanceThread::State::kSilent;
   };
   const std::lock_guard lock(mutex_);
   if (fetch_wanted_.exchange(true)) return;
   try {
-    if (!kept_) keeper_->add(this, round);
+    if (!kept_) maintenance_->add(this, round);
     kept_ = true;
-    if (master_->answers()) keeper_->wake(this);
+    if (master_->answers()) maintenance_->wake(this);
   } catch (const std::system_error&) {  // There is no thread; the next look-up tries again.
     fetch_wanted_.store(false);
   }
@@ -153,7 +160,7 @@ void ClusterMap::refresh_loads(const Deadline& wait, uint64_t bytes) {
   const Nanos now = monotonic_now();
   const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
   if (master_->wire_version() < 2 ||
-      (!lacks_room && now - loads_at_.load() <= timing.load_life_max) || !master_->answers())
+      (!lacks_room && now - loads_at_.load() <= timing.load_ttl_max) || !master_->answers())
     return;
   loads_at_.store(0);
   refresh(wait);
@@ -217,7 +224,7 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
     if (std::exchange(master_epoch_, master) != master)
       doubt_ends_ = monotonic_now() + timing.master_doubt;
     members_.swap(fresh);
-    roster_ = located.roster;
+    member_records_ = located.member_records;
     any_forgotten_ = located.any_forgotten;
     stores_removals_ = located.stores_removals;
     map_version_.store(located.map_version);
@@ -274,7 +281,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     options.wait = false;  // The node may come back.
     Failure failure;
     try {
-      auto session = NodeSession::connect(options, keeper_, &failure);
+      auto session = NodeSession::connect(options, maintenance_, &failure);
       if (session == nullptr) {
         report_unreachable(member);
         return nullptr;
@@ -296,9 +303,9 @@ void ClusterMap::report_unreachable(Member& member) {
   const Nanos now = monotonic_now();
   if (now < member.complains_at || member.suspect.load()) return;
   member.complains_at = now + timing.complaint_pause;
-  wire::Tally tally;
-  tally.complaints.unreachable = {member.node.epoch};
-  master_->owe_tally(std::move(tally), false);
+  wire::ClientCounters client_counters;
+  client_counters.complaints.unreachable = {member.node.epoch};
+  master_->queue_counters(std::move(client_counters), false);
 }
 
 std::string ClusterMap::last_error(Member& member) {

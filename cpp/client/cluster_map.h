@@ -83,9 +83,9 @@ class ClusterMap {
 
   static size_t num_blocks(const std::vector<Run>& runs);
 
-  ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<Keeper> keeper,
+  ClusterMap(std::shared_ptr<NodeSession> master, std::shared_ptr<MaintenanceThread> maintenance,
              std::shared_ptr<Copier> copier);
-  ~ClusterMap() { keeper_->remove(this); }
+  ~ClusterMap() { maintenance_->remove(this); }
   void end();
 
   // ---- members
@@ -100,13 +100,15 @@ class ClusterMap {
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
   // It gives the master all of the time, for a call that must not leave a new node out.
-  std::optional<wire::Located> fetch_roster(std::span<const BlockKey> keys, const Deadline& wait) {
+  std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
+                                                const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
-    message.wants_roster = true;
+    message.wants_membership = true;
     return ask_master(std::move(message), wait);
   }
   // Describes the members, with the roster if a master has just given it. `members` gets them too.
-  MemberList member_list(const std::optional<wire::Located>& roster, Members* members) const;
+  MemberList member_list(const std::optional<wire::Located>& member_records,
+                         Members* members) const;
   bool has_map() const { return has_map_.load(); }  // A master has answered once.
   // An empty map counts only once the nodes have had their time to join.
   bool known() const { return settled() || size() > 0; }
@@ -196,7 +198,7 @@ class ClusterMap {
   void assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs);
 
   const std::shared_ptr<NodeSession> master_;
-  const std::shared_ptr<Keeper> keeper_;
+  const std::shared_ptr<MaintenanceThread> maintenance_;
   const std::shared_ptr<Copier> copier_;
   const uint64_t host_ = host_id(machine_name());
   std::atomic<bool> has_map_{false}, settled_{false};
@@ -213,7 +215,7 @@ class ClusterMap {
   Members members_;
   Members unheard_;  // of the members: those that the master has not heard from
   uint64_t master_epoch_ = 0;
-  uint64_t roster_ = 0;  // These three are as in wire::Located, and belong to members_.
+  uint64_t member_records_ = 0;  // These three are as in wire::Located, and belong to members_.
   bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;
   bool kept_ = false;  // The keeper has a round for this map.

@@ -1,4 +1,4 @@
-// Puts into a cluster (cluster_client.h): a census finds the new blocks, and a PutPlan says where
+// Puts into a cluster (cluster_client.h): a census finds the new blocks, and a PutPlacement says where
 // they go. Blocks that are held already get their missing replicas by copies, because the first
 // writer's bytes stand.
 #include <algorithm>
@@ -108,22 +108,22 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
   map_.expire();
   PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
-  std::optional<LongHead> long_head = heads_.touch_long(request, limits);
-  LongHead* const head = long_head ? &*long_head : nullptr;
-  Census census = take_census(request, head, limits);
-  outcome.replicas = census.replicas;
-  if (!census.fresh.empty()) {
-    const size_t first = census.fresh.front();
-    for (const size_t item : census.fresh) outcome.statuses[item] = Status::kUnavailable;
+  std::optional<LongPrefix> long_prefix = prefixes_.touch_long(request, limits);
+  LongPrefix* const head = long_prefix ? &*long_prefix : nullptr;
+  ExistenceCheck existence = check_existence(request, head, limits);
+  outcome.replicas = existence.replicas;
+  if (!existence.fresh.empty()) {
+    const size_t first = existence.fresh.front();
+    for (const size_t item : existence.fresh) outcome.statuses[item] = Status::kUnavailable;
     outcome.message = kNoNode;
     outcome.parent_held = false;
     const Members order = targets(request, first, head, limits);
     if (head != nullptr) {
       for (auto& [member, holder] : head->holders) holder.took_last_put = false;
     }
-    PutPlan plan(order.size(), std::move(census.fresh),
-                 in_parts ? 1 : map_.master().options().replicas, request.chain);
-    while (const auto step = plan.next()) {
+    PutPlacement placement(order.size(), std::move(existence.fresh),
+                           in_parts ? 1 : map_.master().options().replicas, request.chain);
+    while (const auto step = placement.next()) {
       const MemberPtr& member = order[step->node];
       const auto client = map_.client_of(*member);
       const std::string why = client == nullptr ? ClusterMap::last_error(*member) : "";
@@ -139,7 +139,7 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
       const PutOutcome here = send(member, *client, part.request, items, own);
       if (!request.is_confirmed()) return outcome;
       if (head != nullptr) head->on_put(member, part.request, here.statuses);
-      plan.on_result(*step, here.statuses);
+      placement.on_result(*step, here.statuses);
       outcome.visible = outcome.visible && here.visible;
       if (step->is_first_copy) {
         for (size_t i = 0; i < items.size(); ++i) outcome.statuses[items[i]] = here.statuses[i];
@@ -150,17 +150,17 @@ PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const 
       }
       if (here.stale || early_end(limits) != Status::kOk) break;
     }
-    outcome.replicas = std::min(outcome.replicas, plan.replicas());
+    outcome.replicas = std::min(outcome.replicas, placement.replicas());
     outcome.parent_held =
         outcome.parent_held || first > 0 || request.skip == 0 ||
         located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
   }
   if (head != nullptr) {
-    heads_.keep(std::move(*head), request);
+    prefixes_.keep(std::move(*head), request);
   } else if (request.chain) {
-    heads_.touch_whole(request.keys.first(request.skip), outcome.node, limits);
+    prefixes_.touch_whole(request.keys.first(request.skip), outcome.node, limits);
   }
-  ask_for_replicas(std::move(census.short_keys));
+  ask_for_replicas(std::move(existence.under_replicated_keys));
   return outcome;
 }
 
@@ -187,15 +187,16 @@ void ClusterClient::warn_of_unknown_node(const std::string& address, const CallL
 
 // Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
 // used, and their holders learn the wanted count.
-ClusterClient::Census ClusterClient::take_census(const PutRequest& request, LongHead* head,
-                                                 const CallLimits& limits) {
+ClusterClient::ExistenceCheck ClusterClient::check_existence(const PutRequest& request,
+                                                             LongPrefix* head,
+                                                             const CallLimits& limits) {
   const Keys keys = request.keys.subspan(request.skip);
   const bool chain = request.chain;
   const auto is_new = [&](const BlockKey& key) { return map_.cached(key) == ClusterMap::kNobody; };
   const bool all_new = chain ? request.confirm || keys.empty() || is_new(keys.front())
                              : std::ranges::all_of(keys, is_new);
   const unsigned wanted = map_.master().options().replicas;
-  Census census{{}, {}, wanted};
+  ExistenceCheck existence{{}, {}, wanted};
   size_t at = 0;
   for (const Run& run :
        all_new ? std::vector<Run>{} : map_.locate(keys, chain, map_.wait_of(limits))) {
@@ -204,28 +205,29 @@ ClusterClient::Census ClusterClient::take_census(const PutRequest& request, Long
     const auto touch_at = [&](const MemberPtr& member) {
       return head == nullptr || member == nullptr
                  ? touch(member, some, limits)
-                 : heads_.add(*head, member, some, request.skip + at, limits);
+                 : prefixes_.add(*head, member, some, request.skip + at, limits);
     };
     const std::vector<bool> held = touch_at(first);
     for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
       if (member != first) touch_at(member);
     }
     for (size_t i = 0; i < held.size(); ++i, ++at) {
-      if (!held[i] || (chain && !census.fresh.empty())) {
-        census.fresh.push_back(at);
+      if (!held[i] || (chain && !existence.fresh.empty())) {
+        existence.fresh.push_back(at);
       } else if (run.holders.size() < wanted) {
-        census.short_keys.push_back(keys[at]);
-        census.replicas = std::min(census.replicas, static_cast<uint32_t>(run.holders.size()));
+        existence.under_replicated_keys.push_back(keys[at]);
+        existence.replicas =
+            std::min(existence.replicas, static_cast<uint32_t>(run.holders.size()));
       }
     }
   }
-  while (at < keys.size()) census.fresh.push_back(at++);
-  if (const uint32_t left = puts_until_guess_.load(); census.fresh.size() < keys.size()) {
+  while (at < keys.size()) existence.fresh.push_back(at++);
+  if (const uint32_t left = puts_until_guess_.load(); existence.fresh.size() < keys.size()) {
     puts_until_guess_.store(std::max(left, kPutsBeforeGuess));
   } else if (left > 0) {
     puts_until_guess_.store(left - 1);
   }
-  return census;
+  return existence;
 }
 
 // This only hastens the copies, which the nodes' reports of the put bring about too. A tenant may
@@ -258,7 +260,7 @@ std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
 // other node is healthy. A few blocks join the last ones of their long chain, since each of its
 // holders costs every later put a message.
 ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
-                                              const LongHead* head, const CallLimits& limits) {
+                                              const LongPrefix* head, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
   if (map_.size() == 0) map_.refresh(wait);
   const auto lengths = request.lengths.subspan(item);
@@ -284,7 +286,7 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
 // Returns how many of the items a node should get. If one chain filled it, its background eviction
 // would take the last of them, and leave a gap before those that go to the next node.
 size_t ClusterClient::chain_share(const PutRequest& request, std::span<const size_t> items,
-                                  const MemberPtr& member, const LongHead* long_head) {
+                                  const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
   const size_t most = std::max<uint64_t>(1, member->node.capacity_bytes / 8 * 7 / slot_bytes);
   const Keys head = request.keys.first(request.skip + items.front());
@@ -292,8 +294,8 @@ size_t ClusterClient::chain_share(const PutRequest& request, std::span<const siz
   const auto is_there = [&](const BlockKey& key) {
     return map_.cached(key) == member->node.number;
   };
-  const size_t there = long_head != nullptr
-                           ? long_head->at(member).blocks
+  const size_t there = long_prefix != nullptr
+                           ? long_prefix->at(member).blocks
                            : static_cast<size_t>(std::ranges::count_if(head, is_there));
   return std::min(most - std::min(most, there), items.size());
 }

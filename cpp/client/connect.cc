@@ -14,15 +14,15 @@ std::unique_ptr<TransportChoice> connect(ClientOptions options, unsigned copy_th
       return nullptr;
     }
   }
-  auto keeper = std::make_shared<Keeper>();
-  auto session = NodeSession::connect(options, keeper, failure);
+  auto maintenance = std::make_shared<MaintenanceThread>();
+  auto session = NodeSession::connect(options, maintenance, failure);
   if (session == nullptr) return nullptr;
   auto copier = std::make_shared<Copier>(copy_threads);
   const bool is_known = session->handshake_done();
   std::unique_ptr<Transport> node, cluster;
   if (!is_known || !session->master()) node = std::make_unique<NodeClient>(session, copier);
   if (!is_known || session->master())
-    cluster = std::make_unique<ClusterClient>(session, std::move(keeper), copier);
+    cluster = std::make_unique<ClusterClient>(session, std::move(maintenance), copier);
   if (is_known) return std::make_unique<TransportChoice>(std::move(node ? node : cluster));
   return std::make_unique<TransportChoice>(std::move(node), std::move(cluster),
                                            [session] { return session->master(); });

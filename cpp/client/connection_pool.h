@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "client/link.h"
-#include "client/rails.h"
+#include "client/network_paths.h"
 
 namespace kvstore {
 
@@ -16,14 +16,15 @@ class ConnectionPool {
 
   // Returns an idle connection on the path that `rails` picks, or null. With `check` it passes over
   // those that the node has closed.
-  std::unique_ptr<Link> take_idle(const Rails* rails, std::optional<size_t> rail, bool check) {
-    for (std::unique_ptr<Link>& link : rails == nullptr ? std::span(idle_).first(0) : idle_) {
-      if (!rails->up(link->rail())) stranded_.push_back(std::move(link));
+  std::unique_ptr<Link> take_idle(const NetworkPaths* paths, std::optional<size_t> path,
+                                  bool check) {
+    for (std::unique_ptr<Link>& link : paths == nullptr ? std::span(idle_).first(0) : idle_) {
+      if (!paths->up(link->path())) stranded_.push_back(std::move(link));
     }
     if (!stranded_.empty()) std::erase(idle_, nullptr);
-    const size_t way = rails == nullptr ? 0 : rails->pick(rail);
+    const size_t way = paths == nullptr ? 0 : paths->pick(path);
     for (auto at = idle_.end(); at != idle_.begin();) {
-      if ((*--at)->rail() != way) continue;
+      if ((*--at)->path() != way) continue;
       std::unique_ptr<Link> link = std::move(*at);
       at = idle_.erase(at);
       if (!check || link->idle_and_alive()) return link;

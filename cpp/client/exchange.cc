@@ -3,13 +3,13 @@
 namespace kvstore {
 
 bool Exchange::fail_over() {
-  const std::shared_ptr<Rails> rails = connection_.rails;
-  if (!lost_ || rails == nullptr) return false;
+  const std::shared_ptr<NetworkPaths> paths = connection_.paths;
+  if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
   std::vector<std::unique_ptr<Link>> lost;  // They stay open until the node has heard why.
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
-  while (std::exchange(lost_, false) && failovers_++ < rails->size()) {
+  while (std::exchange(lost_, false) && failovers_++ < paths->size()) {
     lost.push_back(session_.give(std::exchange(connection_, {}), false));
     connection_ = session_.take(wait, &io_, true, std::nullopt);
     if (connection_ && connection_.incarnation != incarnation_) {  // What was begun is gone.
@@ -32,8 +32,8 @@ bool Exchange::fail_over() {
 }
 
 void Exchange::moved(Flow flow, uint64_t bytes) {
-  if (ok() && connection_.rails != nullptr)
-    connection_.rails->moved(connection_.link->rail(), flow, bytes, monotonic_now() - began_);
+  if (ok() && connection_.paths != nullptr)
+    connection_.paths->moved(connection_.link->path(), flow, bytes, monotonic_now() - began_);
 }
 
 }  // namespace kvstore

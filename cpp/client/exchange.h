@@ -13,9 +13,9 @@ class Exchange {
   // `check` passes over connections that the node has closed; who retries need not pay for that.
   // `rail` is taken if it is up.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
-           std::optional<size_t> rail = std::nullopt)
-      : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, rail)) {
-    if (connection_.rails != nullptr) began_ = monotonic_now();
+           std::optional<size_t> path = std::nullopt)
+      : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
+    if (connection_.paths != nullptr) began_ = monotonic_now();
     if (connection_) {
       io_ = Io::kDone;  // take() may have succeeded at its second try.
     } else {

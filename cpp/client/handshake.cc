@@ -70,7 +70,8 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   opened.shares_memory = opened.control->welcome().header_bytes > 0;
   ever_shared_ = ever_shared_ || opened.shares_memory;
   *failure = {.peer = options_.address.text()};
-  if (ucx && !opened.shares_memory && !open_window(&opened, previous, wait, failure)) return {};
+  if (ucx && !opened.shares_memory && !open_remote_memory(&opened, previous, wait, failure))
+    return {};
   if (options_.path != PathKind::kShm || opened.shares_memory) return opened;
   failure->io = Io::kRefused;
   failure->detail = "the node's memory cannot be shared with this process (" + opened.reason +
@@ -143,17 +144,17 @@ std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadli
 }
 
 // Only connect() waits for a path. After any other handshake, blocks go over TCP until one is up.
-bool Handshaker::open_window(Handshake* opened, const Previous& previous, const Deadline& wait,
-                             Failure* failure) const {
-  opened->window =
-      Window::open(*opened->control,
-                   {options_.address.text(), options_.fabrics, previous.home, options_.timeout},
-                   wait, &failure->io, &failure->detail);
-  if (opened->window != nullptr) {
+bool Handshaker::open_remote_memory(Handshake* opened, const Previous& previous,
+                                    const Deadline& wait, Failure* failure) const {
+  opened->remote_memory = RemoteMemory::open(
+      *opened->control,
+      {options_.address.text(), options_.fabrics, previous.home, options_.timeout}, wait,
+      &failure->io, &failure->detail);
+  if (opened->remote_memory != nullptr) {
     const wire::Welcome& welcome = opened->control->welcome();
-    opened->window->probe(data_connection(opened->address, welcome.session, welcome.epoch));
+    opened->remote_memory->probe(data_connection(opened->address, welcome.session, welcome.epoch));
     if (options_.wait && previous.epoch == 0) {
-      failure->io = opened->window->wait_for_rail(
+      failure->io = opened->remote_memory->wait_for_path(
           {monotonic_now() + options_.connect_timeout(), &ending_}, &failure->detail);
     }
   }

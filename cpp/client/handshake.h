@@ -5,7 +5,7 @@
 
 #include "client/link.h"
 #include "client/options.h"
-#include "client/window.h"
+#include "client/remote_memory.h"
 
 namespace kvstore {
 
@@ -14,7 +14,7 @@ struct Handshake {
   Address address;                // of the data connections
   bool shares_memory = false;
   std::string reason;  // why not
-  std::shared_ptr<Window> window;
+  std::shared_ptr<RemoteMemory> remote_memory;
 };
 
 class Handshaker {
@@ -44,8 +44,8 @@ class Handshaker {
                                   bool wants_memory) const;
   std::unique_ptr<Link> open_control(Link::Wanted wanted, const Deadline& wait,
                                      Failure* failure) const;
-  bool open_window(Handshake* opened, const Previous& previous, const Deadline& wait,
-                   Failure* failure) const;
+  bool open_remote_memory(Handshake* opened, const Previous& previous, const Deadline& wait,
+                          Failure* failure) const;
 
   const ClientOptions& options_;
   const std::atomic<bool>& ending_;

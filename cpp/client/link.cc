@@ -148,14 +148,14 @@ Io Link::look_ahead(size_t bytes, const Deadline& wait) {
 
 // ---- stalls ------------------------------------------------------------------------------------
 
-void Link::take_rail(size_t rail, uint8_t number) {
-  rail_ = rail;
-  path_ = number;
+void Link::take_path(size_t path, uint8_t number) {
+  path_ = path;
+  path_number_ = number;
   ping();
 }
 
 void Link::ping(uint64_t heard) {
-  std::vector<uint8_t> body = wire::encode(wire::Ping{path_, false, heard});
+  std::vector<uint8_t> body = wire::encode(wire::Ping{path_number_, false, heard});
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode({wire::Type::kPing, static_cast<uint32_t>(body.size())}, head);
   const iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};

@@ -65,8 +65,8 @@ class Link final : StallWatch {
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
   // ---- on one of several paths
-  void take_rail(size_t rail, uint8_t number);  // It tells the node the path's number.
-  size_t rail() const { return rail_; }
+  void take_path(size_t path, uint8_t number);  // It tells the node the path's number.
+  size_t path() const { return path_; }
   // A step ends as kLost if the path acknowledges nothing for so long. Zero turns that off.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
@@ -135,8 +135,8 @@ class Link final : StallWatch {
   std::array<uint8_t, 4096> buffer_;  // a short reply comes whole with its header
   std::span<uint8_t> ahead_;          // come, not yet used
   bool spin_paid_ = true;
-  size_t rail_ = 0;
-  uint8_t path_ = wire::kNoPath;
+  size_t path_ = 0;
+  uint8_t path_number_ = wire::kNoPath;
   Nanos stall_ = 0;
   Nanos awaited_since_ = 0, looked_at_ = 0;
   bool ready_ = false, may_ping_ = false, has_stalled_ = false;

@@ -119,9 +119,9 @@ wire::Chained NodeClient::chain(wire::Chain message, const CallLimits& limits) {
 // Unless the caller has seen to it, a long head is named first if the node does not know it.
 wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallLimits& limits) {
   wire::Reserve message;
-  if (request.has_long_head() && session_->wire_version() >= 4) {
+  if (request.has_long_prefix() && session_->wire_version() >= 4) {
     message.omitted = static_cast<uint32_t>(request.skip - 1);
-    message.after = request.after.value_or(request.head_id());
+    message.after = request.after.value_or(request.prefix_id());
     if (!request.after && !chain({message.after}, limits).known) {
       wire::Chain head{0, {request.keys.data(), request.keys.data() + request.skip}};
       head.depths.resize(request.skip);
@@ -709,12 +709,12 @@ wire::Watched NodeClient::watch(KeySpan keys) {
   return watched;
 }
 
-wire::DemandIs ask_demand(NodeSession& session) {
-  session.send_tallies(session.default_wait());
-  return ask_wire3<wire::DemandIs>(session, wire::AskDemand{});
+wire::HitStatsReply ask_hit_stats(NodeSession& session) {
+  session.send_counters(session.default_wait());
+  return ask_wire3<wire::HitStatsReply>(session, wire::AskHitStats{});
 }
 
-wire::DemandIs NodeClient::demand() { return ask_demand(*session_); }
+wire::HitStatsReply NodeClient::hit_stats() { return ask_hit_stats(*session_); }
 
 std::string NodeClient::audit() {
   return shown(request<wire::AuditIs>(wire::Audit{}, true, scan_timeout()).problem);

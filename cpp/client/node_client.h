@@ -161,10 +161,10 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  void tally(wire::Tally tally) override {
-    session_->owe_tally(std::move(tally), !session_->answers());
+  void client_counters(wire::ClientCounters client_counters) override {
+    session_->queue_counters(std::move(client_counters), !session_->answers());
   }
-  wire::DemandIs demand() override;
+  wire::HitStatsReply hit_stats() override;
   std::string audit() override;
   bool settle(Nanos deadline) override;
   std::vector<BlockKey> take_evicted() override { return {}; }
@@ -246,7 +246,7 @@ Answer ask_wire3(NodeSession& session, const auto& message) {
 }
 
 // The answer includes all that this client has counted.
-wire::DemandIs ask_demand(NodeSession& session);
+wire::HitStatsReply ask_hit_stats(NodeSession& session);
 
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);

@@ -25,9 +25,9 @@ std::chrono::steady_clock::time_point slice_end(const Deadline& wait) {
 }  // namespace
 
 std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
-                                                  std::shared_ptr<Keeper> keeper,
+                                                  std::shared_ptr<MaintenanceThread> maintenance,
                                                   Failure* failure) {
-  std::shared_ptr<NodeSession> session(new NodeSession(options, std::move(keeper)));
+  std::shared_ptr<NodeSession> session(new NodeSession(options, std::move(maintenance)));
   const Nanos began = monotonic_now(), until = later(began, options.connect_timeout());
   Handshake opened =
       session->handshaker_.open({{}, 0, {}, session->home()}, {until, &session->ending_}, failure);
@@ -42,25 +42,27 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     }
     session->health_.on_failed_handshake(*failure, false, monotonic_now());
   }
-  session->keeper_->add(session.get(), [self = session.get()] {
-    self->keeper_thread_.store(std::this_thread::get_id());
-    const Keeper::State state = self->upkeep();
-    self->keeper_thread_.store({});
+  session->maintenance_->add(session.get(), [self = session.get()] {
+    self->maintenance_thread_.store(std::this_thread::get_id());
+    const MaintenanceThread::State state = self->upkeep();
+    self->maintenance_thread_.store({});
     return state;
   });
-  if (session->rails() != nullptr || session->late()) session->wake_keeper();  // It probes.
+  if (session->tcp_paths() != nullptr || session->late())
+    session->wake_maintenance();  // It probes.
   return session;
 }
 
 void NodeSession::leave(bool views_open) {
   // A timeout drops the connection. Wait the full time if releases must still go over it.
   const Nanos deadline =
-      (views_open || !debts_.fit_into_socket() ? default_wait() : cleanup_wait()).deadline;
+      (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
+          .deadline;
   std::unique_lock lock(mutex_);
   if (control_ == nullptr) return;
   auto control = std::move(control_);
   connecting_ = true;  // No other thread reconnects meanwhile.
-  debts_.write_releases(*control, incarnation());
+  pending_releases_.write_releases(*control, incarnation());
   lock.unlock();
   wire::Left left;
   const Io io = control->ask(wire::Leave{}, &left, {deadline});
@@ -74,21 +76,21 @@ void NodeSession::end() {
   std::call_once(ended_, [this] {
     ending_.store(true);
     changed_.notify_all();
-    keeper_->remove(this);
+    maintenance_->remove(this);
     // A node may come to a reservation after its client has left, and grant it for ever.
     std::unique_lock lock(mutex_);
     health_.on_answer();  // The keeper, which would have probed the node, is gone.
     if (control_ != nullptr) {
       lock.unlock();
       const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.goodbye)};
-      if (pay_debts(wait)) send_tallies(wait);
+      if (send_pending_releases(wait)) send_counters(wait);
       lock.lock();
     }
-    if (control_ != nullptr) debts_.write_releases(*control_, incarnation());
+    if (control_ != nullptr) pending_releases_.write_releases(*control_, incarnation());
     pool_.close_idle();
     paths_.forget_session();
     control_.reset();
-    const auto window = std::move(current_.window);
+    const auto remote_memory = std::move(current_.remote_memory);
     lock.unlock();  // Its probes end.
   });
 }
@@ -110,8 +112,9 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
         .io = Io::kLost,
         .detail = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2"};
     if (passed.size() != 2) return false;
-    const auto wake = [keeper = std::weak_ptr(keeper_), session = static_cast<const void*>(this)] {
-      if (const auto alive = keeper.lock()) alive->wake(session);  // A lease may outlive both.
+    const auto wake = [maintenance = std::weak_ptr(maintenance_),
+                       session = static_cast<const void*>(this)] {
+      if (const auto alive = maintenance.lock()) alive->wake(session);  // A lease may outlive both.
     };
     mapping = Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
                            &failure->detail);
@@ -119,17 +122,18 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   }
   *failure = {};
   control.descriptors().clear();
-  std::shared_ptr<Rails> rails;
+  std::shared_ptr<NetworkPaths> paths;
   // With one address there is a choice only if the user has made one.
   const bool is_remote = !opened.address.local();
   const bool has_choice =
       !options_.nics.empty() && !welcome.master && is_remote && !control.is_on_this_host();
   if (is_remote && (welcome.paths.size() > 1 ||
-                    (has_choice && opened.window == nullptr && control.version() >= 4))) {
-    rails = std::make_shared<Rails>(options_.address.text(), control, opened.address, home());
-    control.take_rail(rails->first(), rails->number(rails->first()));
+                    (has_choice && opened.remote_memory == nullptr && control.version() >= 4))) {
+    paths =
+        std::make_shared<NetworkPaths>(options_.address.text(), control, opened.address, home());
+    control.take_path(paths->first(), paths->number(paths->first()));
   }
-  warn_of_nics(options_.address.text(), rails.get(), opened.window.get(), has_choice);
+  warn_of_nics(options_.address.text(), paths.get(), opened.remote_memory.get(), has_choice);
   const std::lock_guard lock(mutex_);
   master_.store(welcome.master);  // Who sees the handshake as done must see these too.
   wire_version_.store(control.version());
@@ -148,9 +152,10 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
     incarnation_.fetch_add(1);
     version_.store(welcome.namespace_version);
     retire_mapping();
-    current_.window.swap(opened.window);  // The old one's probes are waited for without the lock.
-    current_.rails = std::move(rails);
-    if (current_.rails != nullptr) wake_keeper();
+    current_.remote_memory.swap(
+        opened.remote_memory);  // The old one's probes are waited for without the lock.
+    current_.paths = std::move(paths);
+    if (current_.paths != nullptr) wake_maintenance();
     paths_.forget_session();
     pool_.close_idle();
   }
@@ -179,7 +184,7 @@ bool NodeSession::ensure_session(const Deadline& wait, Io* failed) {
   if (!health_.may_connect(began)) return false;
   connecting_ = true;
   Handshaker::Previous previous{current_.session, current_.epoch, {}, home()};
-  if (current_.rails != nullptr) previous.proven = current_.rails->proven();
+  if (current_.paths != nullptr) previous.proven = current_.paths->proven();
   lock.unlock();
   Failure failure;
   Handshake opened = handshaker_.open(previous, wait, &failure);
@@ -218,7 +223,7 @@ void NodeSession::retire_mapping() {
   if (current_.mapping == nullptr) return;
   retired_.push_back(std::move(current_.mapping));
   retired_at_ = monotonic_now();
-  wake_keeper();
+  wake_maintenance();
 }
 
 std::string NodeSession::reason() const {
@@ -241,20 +246,20 @@ std::shared_ptr<Mapping> NodeSession::mapping(uint64_t incarnation) const {
   return incarnation == incarnation_.load() ? current_.mapping : nullptr;
 }
 
-std::shared_ptr<Window> NodeSession::window(uint64_t incarnation) const {
+std::shared_ptr<RemoteMemory> NodeSession::remote_memory(uint64_t incarnation) const {
   const std::lock_guard lock(mutex_);
-  return incarnation == incarnation_.load() ? current_.window : nullptr;
+  return incarnation == incarnation_.load() ? current_.remote_memory : nullptr;
 }
 
-std::shared_ptr<Rails> NodeSession::rails() const {
+std::shared_ptr<NetworkPaths> NodeSession::tcp_paths() const {
   const std::lock_guard lock(mutex_);
-  return current_.rails;
+  return current_.paths;
 }
 
 std::vector<PathReport> NodeSession::paths() const {
   std::vector<PathReport> all;
-  if (const auto rdma = window(incarnation())) all = rdma->rails().report();
-  if (const auto tcp = rails()) std::ranges::move(tcp->report(), std::back_inserter(all));
+  if (const auto rdma = remote_memory(incarnation())) all = rdma->paths().report();
+  if (const auto tcp = tcp_paths()) std::ranges::move(tcp->report(), std::back_inserter(all));
   return all;
 }
 
@@ -262,9 +267,9 @@ void NodeSession::use_gpu(const Device& device) {
   const Device* none = nullptr;
   if (!gpu_.compare_exchange_strong(none, &device)) return;
   if (const auto mapped = mapping(incarnation())) mapped->pin_for(device);
-  if (const auto several = rails()) several->set_gpu(device.bus_id());
-  if (const auto rdma = window(incarnation())) rdma->rails().set_gpu(device.bus_id());
-  wake_keeper();
+  if (const auto several = tcp_paths()) several->set_gpu(device.bus_id());
+  if (const auto rdma = remote_memory(incarnation())) rdma->paths().set_gpu(device.bus_id());
+  wake_maintenance();
 }
 
 // Versions only grow, within one incarnation.
@@ -279,13 +284,13 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // The call's deadline may have been short, so the keeper probes at once.
 void NodeSession::note_timeout(Nanos since) {
-  if (health_.on_timeout(since, monotonic_now())) wake_keeper();
+  if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
 
 // Returns false if the node stays silent. The first probe is short, because the keeper limits the
 // threads of silent sessions only once it knows them.
 bool NodeSession::probe() {
-  Deadline wait = keeper_wait();
+  Deadline wait = maintenance_wait();
   {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
@@ -347,20 +352,20 @@ Link::Wanted NodeSession::data_connection() const {
 }
 
 NodeSession::Connection NodeSession::open_connection(const Deadline& wait, Failure* failure,
-                                                     std::optional<size_t> rail) {
+                                                     std::optional<size_t> path) {
   if (!ensure_session(wait, &failure->io)) return {};
   std::unique_lock lock(mutex_);
   Link::Wanted next = data_connection();
-  Connection connection{nullptr, incarnation_.load(), current_.rails};
+  Connection connection{nullptr, incarnation_.load(), current_.paths};
   lock.unlock();
   const Nanos began = monotonic_now();
-  Rails* const rails = connection.rails.get();
-  if (rails == nullptr) connection.link = Link::open(next, wait, failure);
-  while (rails != nullptr) {
-    const size_t way = rails->pick(rail);
-    connection.link = open_on_path(*rails, way, next, wait, failure);
-    if (connection || failure->io != Io::kLost || !rails->fail(way, "no connection")) break;
-    wake_keeper();
+  NetworkPaths* const paths = connection.paths.get();
+  if (paths == nullptr) connection.link = Link::open(next, wait, failure);
+  while (paths != nullptr) {
+    const size_t way = paths->pick(path);
+    connection.link = open_on_path(*paths, way, next, wait, failure);
+    if (connection || failure->io != Io::kLost || !paths->fail(way, "no connection")) break;
+    wake_maintenance();
   }
   // If the socket's file has gone under a live session, messages take TCP. The mapping stays.
   const bool by_tcp = !connection &&
@@ -381,10 +386,10 @@ NodeSession::Connection NodeSession::open_connection(const Deadline& wait, Failu
 }
 
 NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool check,
-                                          std::optional<size_t> rail) {
+                                          std::optional<size_t> path) {
   const auto watched = [&](Connection connection) {
-    if (connection.rails != nullptr) {
-      const bool has_other = connection.rails->has_other(connection.link->rail());
+    if (connection.paths != nullptr) {
+      const bool has_other = connection.paths->has_other(connection.link->path());
       connection.link->watch(has_other ? stall_within(wait) : 0);
     }
     return connection;
@@ -397,13 +402,13 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
       *failed = Io::kLost;
       return {};
     }
-    if (auto link = silent ? nullptr : pool_.take_idle(current_.rails.get(), rail, check)) {
+    if (auto link = silent ? nullptr : pool_.take_idle(current_.paths.get(), path, check)) {
       pool_.begin_use();
-      return watched({std::move(link), incarnation_.load(), current_.rails});
+      return watched({std::move(link), incarnation_.load(), current_.paths});
     }
     if (over(wait, lock, failed)) return {};
     // Nobody else would probe.
-    if (health_.is_silent() && keeper_thread_.load() == std::this_thread::get_id()) {
+    if (health_.is_silent() && maintenance_thread_.load() == std::this_thread::get_id()) {
       lock.unlock();
       if (!probe()) {
         *failed = Io::kTimedOut;
@@ -419,7 +424,7 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
     pool_.begin_use();
     lock.unlock();
     Failure failure;
-    Connection connection = open_connection(wait, &failure, rail);
+    Connection connection = open_connection(wait, &failure, path);
     *failed = failure.io;
     lock.lock();
     if (connection) return watched(std::move(connection));
@@ -436,10 +441,10 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   // A path that loses only large packets acknowledges pings, and shows as a silent node.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
-  if (connection.rails != nullptr && connection.rails->up(connection.link->rail()) &&
+  if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
       (stalled || (since != 0 && monotonic_now() - since >= 2 * timing.silence))) {
-    connection.rails->fail(connection.link->rail(), stalled ? "it has stalled" : "no answer");
-    wake_keeper();
+    connection.paths->fail(connection.link->path(), stalled ? "it has stalled" : "no answer");
+    wake_maintenance();
   }
   {
     const std::lock_guard lock(mutex_);
@@ -459,9 +464,9 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
 
 void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   if (incarnation != incarnation_.load()) return;  // The lease has ended with its node.
-  if (rails() != nullptr) {  // A release without a reply might be lost on a path that fails.
+  if (tcp_paths() != nullptr) {  // A release without a reply might be lost on a path that fails.
     owe_release(lease, incarnation);
-    return wake_keeper();
+    return wake_maintenance();
   }
   if (!silent()) {
     // A view may end in any Python thread at any time, so this must not wait long.
@@ -472,59 +477,61 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
 }
 
 void NodeSession::owe_abort(const Id& attempt, uint64_t incarnation) {
-  debts_.add({attempt, 0, incarnation});
-  wake_keeper();
+  pending_releases_.add({attempt, 0, incarnation});
+  wake_maintenance();
 }
 
-void NodeSession::owe_tally(wire::Tally tally, bool cut_off) {
-  for (wire::Looked& looked : tally.lookups) looked.cut_off = cut_off;
+void NodeSession::queue_counters(wire::ClientCounters client_counters, bool cut_off) {
+  for (wire::Looked& looked : client_counters.lookups) looked.cut_off = cut_off;
   if (cut_off) {
-    tally.unread[static_cast<size_t>(Unread::kUnreachable)] +=
-        std::exchange(tally.unread[static_cast<size_t>(Unread::kVanished)], 0);
+    client_counters.unread[static_cast<size_t>(Unread::kUnreachable)] +=
+        std::exchange(client_counters.unread[static_cast<size_t>(Unread::kVanished)], 0);
   }
-  if (wire_version() >= 4 && tallies_.add(std::move(tally), monotonic_now())) wake_keeper();
+  if (wire_version() >= 4 && pending_counters_.add(std::move(client_counters), monotonic_now()))
+    wake_maintenance();
 }
 
 // What has left is not sent again, since it would count twice.
-void NodeSession::send_tallies(const Deadline& wait) {
-  tallies_.flush([&](wire::Tally& tally) {
-    tally.block_tokens = block_tokens.load();
+void NodeSession::send_counters(const Deadline& wait) {
+  pending_counters_.flush([&](wire::ClientCounters& client_counters) {
+    client_counters.block_tokens = block_tokens.load();
     Exchange exchange(*this, wait);
     if (wire_version() < 4) return true;  // An older server has taken the address.
     wire::Tallied tallied;
-    if (exchange.ok()) exchange.call(tally, &tallied, false);
+    if (exchange.ok()) exchange.call(client_counters, &tallied, false);
     return exchange.sent();
   });
 }
 
-bool NodeSession::pay_debts(const Deadline& wait) {
-  return debts_.pay([&](const Debts::Debt& debt) {
-    if (debt.incarnation != incarnation_.load()) return true;
+bool NodeSession::send_pending_releases(const Deadline& wait) {
+  return pending_releases_.pay([&](const PendingReleases::PendingRelease& pending_release) {
+    if (pending_release.incarnation != incarnation_.load()) return true;
     wire::Released released;
     wire::PutDone done;
     wire::Commit abort;
-    abort.attempt = debt.attempt;
-    return (debt.lease != 0 ? ask(wire::Release{debt.lease, false}, &released, wait, true)
-                            : ask(abort, &done, wait, true)) == Io::kDone;
+    abort.attempt = pending_release.attempt;
+    return (pending_release.lease != 0
+                ? ask(wire::Release{pending_release.lease, false}, &released, wait, true)
+                : ask(abort, &done, wait, true)) == Io::kDone;
   });
 }
 
 // ---- the keeper's round ------------------------------------------------------------------------
 
-Keeper::State NodeSession::upkeep() {
-  if (ending_.load()) return Keeper::State::kIdle;
+MaintenanceThread::State NodeSession::upkeep() {
+  if (ending_.load()) return MaintenanceThread::State::kIdle;
   unmap_retired();
   paths_.probe();
-  if (!probe() && !fail_over()) return Keeper::State::kSilent;
-  if (Io failed = Io::kDone; ensure_session(keeper_wait(), &failed)) {
+  if (!probe() && !fail_over()) return MaintenanceThread::State::kSilent;
+  if (Io failed = Io::kDone; ensure_session(maintenance_wait(), &failed)) {
     paths_.leave_failed();
     paths_.probe_rdma();
-    const bool paid = pay_debts(default_wait());
+    const bool paid = send_pending_releases(default_wait());
     // A long timeout must not keep this thread from leaving a master that has frozen.
-    if (paid) send_tallies(default_wait(std::min(options_.timeout, timing.keeper_idle)));
-    if (paid && populate() && !silent()) return Keeper::State::kIdle;
+    if (paid) send_counters(default_wait(std::min(options_.timeout, timing.maintenance_idle)));
+    if (paid && populate() && !silent()) return MaintenanceThread::State::kIdle;
   }
-  return silent() ? Keeper::State::kSilent : Keeper::State::kPending;
+  return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
 }
 
 // Unmapping gigabytes takes a second, which no caller should wait for. But it is urgent: if the

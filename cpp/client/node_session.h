@@ -1,6 +1,6 @@
 // A client's session with one node or master. It joins the handshake (handshake.h), the pooled
 // connections (connection_pool.h), the server's health (health.h), the failover between its paths
-// (path_upkeep.h) and what is still owed to it (debts.h, tallies.h).
+// (path_upkeep.h) and what is still owed to it (pending_releases.h, pending_counters.h).
 //
 // Life: connect() → any number of Exchanges (exchange.h) → end(). A node that comes back under
 //   another epoch begins a new *incarnation*; leases and grants of an older one are gone.
@@ -12,13 +12,13 @@
 #include <mutex>
 #include <thread>
 
-#include "client/debts.h"
 #include "client/handshake.h"
 #include "client/health.h"
-#include "client/keeper.h"
+#include "client/maintenance_thread.h"
 #include "client/mapping.h"
 #include "client/path_upkeep.h"
-#include "client/tallies.h"
+#include "client/pending_counters.h"
+#include "client/pending_releases.h"
 
 namespace kvstore {
 
@@ -26,7 +26,8 @@ class NodeSession {
  public:
   // Returns null after a failure. Without ClientOptions::wait, only a refusal is one.
   static std::shared_ptr<NodeSession> connect(const ClientOptions& options,
-                                              std::shared_ptr<Keeper> keeper, Failure* failure);
+                                              std::shared_ptr<MaintenanceThread> maintenance,
+                                              Failure* failure);
   ~NodeSession() { end(); }
 
   const ClientOptions& options() const { return options_; }
@@ -51,8 +52,8 @@ class NodeSession {
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
   // These two return null if that incarnation is over, or uses another transport.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
-  std::shared_ptr<Window> window(uint64_t incarnation) const;
-  std::shared_ptr<Rails> rails() const;  // It is null unless the node has several paths.
+  std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
+  std::shared_ptr<NetworkPaths> tcp_paths() const;  // It is null unless the node has several paths.
   std::vector<PathReport> paths() const;
   uint32_t version() const { return version_.load(); }  // of the namespace
   void saw_version(uint32_t version, uint64_t incarnation);
@@ -71,7 +72,7 @@ class NodeSession {
     return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
   }
   // Bounds a step of the keeper, which may have to make the first handshake.
-  Deadline keeper_wait() const {
+  Deadline maintenance_wait() const {
     return default_wait(
         std::max(options_.timeout, handshake_done() ? timing.reconnect : timing.connect));
   }
@@ -83,13 +84,15 @@ class NodeSession {
   Io ask(const Message& message, Answer* answer, const Deadline& wait, bool retry,
          uint64_t* incarnation = nullptr, Nanos* took = nullptr);
   void send_release(uint64_t lease, uint64_t incarnation);  // It stays owed if it cannot be sent.
-  void owe_release(uint64_t lease, uint64_t incarnation) { debts_.add({{}, lease, incarnation}); }
+  void owe_release(uint64_t lease, uint64_t incarnation) {
+    pending_releases_.add({{}, lease, incarnation});
+  }
   void owe_abort(const Id& attempt, uint64_t incarnation);
   // With `cut_off` the client has just failed to reach a node, which explains what it did not get.
-  void owe_tally(wire::Tally tally, bool cut_off);
-  void send_tallies(const Deadline& wait);
+  void queue_counters(wire::ClientCounters client_counters, bool cut_off);
+  void send_counters(const Deadline& wait);
 
-  void wake_keeper() { keeper_->wake(this); }
+  void wake_maintenance() { maintenance_->wake(this); }
   // This mapping and those of later incarnations are pinned for the GPU.
   void use_gpu(const Device& device);
   const Device* gpu() const { return gpu_.load(); }
@@ -103,7 +106,7 @@ class NodeSession {
   struct Connection {
     std::unique_ptr<Link> link;
     uint64_t incarnation = 0;
-    std::shared_ptr<Rails> rails{};
+    std::shared_ptr<NetworkPaths> paths{};
     explicit operator bool() const { return link != nullptr; }
   };
   struct Incarnation {
@@ -112,31 +115,31 @@ class NodeSession {
     Address address;
     std::string reason;
     std::shared_ptr<Mapping> mapping;
-    std::shared_ptr<Window> window;
-    std::shared_ptr<Rails> rails;
+    std::shared_ptr<RemoteMemory> remote_memory;
+    std::shared_ptr<NetworkPaths> paths;
     bool warned_of_socket = false;
   };
-  NodeSession(const ClientOptions& options, std::shared_ptr<Keeper> keeper)
-      : options_(options), keeper_(std::move(keeper)) {}
+  NodeSession(const ClientOptions& options, std::shared_ptr<MaintenanceThread> maintenance)
+      : options_(options), maintenance_(std::move(maintenance)) {}
   Home home() const;
   bool install(Handshake opened, Failure* failure);
   bool ensure_session(const Deadline& wait, Io* failed);
-  Connection open_connection(const Deadline& wait, Failure* failure, std::optional<size_t> rail);
-  Connection take(const Deadline& wait, Io* failed, bool check, std::optional<size_t> rail);
+  Connection open_connection(const Deadline& wait, Failure* failure, std::optional<size_t> path);
+  Connection take(const Deadline& wait, Io* failed, bool check, std::optional<size_t> path);
   std::unique_ptr<Link> give(Connection connection, bool reusable);  // It returns one that is not.
   // REQUIRES (these three): mutex_ held.
   Link::Wanted data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
   // The keeper's round, and its steps.
-  Keeper::State upkeep();
+  MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();
-  bool pay_debts(const Deadline& wait);
+  bool send_pending_releases(const Deadline& wait);
   bool populate();
 
   const ClientOptions options_;
-  const std::shared_ptr<Keeper> keeper_;
+  const std::shared_ptr<MaintenanceThread> maintenance_;
   std::atomic<bool> ending_{false}, shares_memory_{false}, master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<uint64_t> incarnation_{0};
@@ -144,11 +147,11 @@ class NodeSession {
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};
   std::atomic<const Device*> gpu_{nullptr};
-  std::atomic<std::thread::id> keeper_thread_;  // It runs this session's round now.
+  std::atomic<std::thread::id> maintenance_thread_;  // It runs this session's round now.
   Handshaker handshaker_{options_, ending_};
   PathUpkeep paths_{*this};
-  Debts debts_;
-  Tallies tallies_;
+  PendingReleases pending_releases_;
+  PendingCounters pending_counters_;
   std::once_flag ended_;
 
   mutable std::mutex mutex_;

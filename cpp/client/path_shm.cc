@@ -107,7 +107,7 @@ class ShmPath final : public DataPath {
 
  private:
   uint8_t* use(Mapping& mapping) {
-    if (mapping.begin_use()) session_.wake_keeper();  // It fills the page tables.
+    if (mapping.begin_use()) session_.wake_maintenance();  // It fills the page tables.
     return mapping.memory();
   }
 };

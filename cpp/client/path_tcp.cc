@@ -20,7 +20,7 @@ namespace {
 
 constexpr uint64_t kSliceBytes = uint64_t{1} << 20;          // One system call moves this much.
 constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;  // Less is not worth another one.
-constexpr uint64_t kRailBytesMin = uint64_t{512} << 10;      // the same for another rail
+constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;      // the same for another rail
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;  // Less is not worth one more message.
@@ -268,7 +268,7 @@ class TcpPath final : public DataPath {
     const uint64_t bytes = total_bytes(blocks);
     if (!session_.options().member || session_.wire_version() < 3 ||
         bytes > wire::kUnaskedBytesMax || blocks.size() > kUnaskedBlocksMax ||
-        limits.deadline == kNever || limits.must_yield() || session_.rails() != nullptr)
+        limits.deadline == kNever || limits.must_yield() || session_.tcp_paths() != nullptr)
       return std::nullopt;
     if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
     const auto [grants, reserve] = client_.begin_put(request, limits);
@@ -331,10 +331,10 @@ class TcpPath final : public DataPath {
     CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
     if (spread.workers > 1) own.yield_until = 0;
-    run(spread, [&](size_t first, size_t count, std::optional<size_t> rail) {
+    run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto some = std::span(items).subspan(first, count);
       wire::Written written;
-      Exchange exchange(session_, wait, true, rail);
+      Exchange exchange(session_, wait, true, path);
       do {
         send_blocks(exchange, grants, some, blocks, range, own);
         if (exchange.receive(&written) && written.status != Status::kOk) exchange.fail();
@@ -456,8 +456,8 @@ class TcpPath final : public DataPath {
     Flow flow;
     uint64_t bytes;
     size_t items, workers = 1;
-    std::shared_ptr<Rails> rails{};  // It is null unless the transfer takes several.
-    std::vector<size_t> ways{};      // each worker's rail
+    std::shared_ptr<NetworkPaths> paths{};  // It is null unless the transfer takes several.
+    std::vector<size_t> ways{};             // each worker's rail
   };
   Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
@@ -467,12 +467,12 @@ class TcpPath final : public DataPath {
     Spread spread{flow, bytes, items};
     spread.workers =
         worth(kConnectionBytesMin, std::min<size_t>(cores, session_.options().connections));
-    auto rails = worth(kRailBytesMin, 2) > 1 ? session_.rails() : nullptr;
-    const std::vector<size_t> near = rails ? rails->for_slices(flow) : std::vector<size_t>();
+    auto paths = worth(kPathBytesMin, 2) > 1 ? session_.tcp_paths() : nullptr;
+    const std::vector<size_t> near = paths ? paths->for_slices(flow) : std::vector<size_t>();
     if (near.size() < 2) return spread;
-    spread.workers = std::max(spread.workers, worth(kRailBytesMin, near.size()));
+    spread.workers = std::max(spread.workers, worth(kPathBytesMin, near.size()));
     for (size_t i = 0; i < spread.workers; ++i) spread.ways.push_back(near[i % near.size()]);
-    spread.rails = std::move(rails);
+    spread.paths = std::move(paths);
     return spread;
   }
 
@@ -480,13 +480,13 @@ class TcpPath final : public DataPath {
   void run(const Spread& spread,
            const std::function<void(size_t, size_t, std::optional<size_t>)>& work) {
     const size_t items = spread.items, shares = spread.workers;
-    if (spread.rails == nullptr) {
+    if (spread.paths == nullptr) {
       return client_.copier().run(shares, shares == 1, [&](size_t share) {
         const size_t first = items * share / shares, end = items * (share + 1) / shares;
         if (first < end) work(first, end - first, std::nullopt);
       });
     }
-    Slicer slicer(*spread.rails, spread.flow, spread.ways, items, spread.bytes);
+    Slicer slicer(*spread.paths, spread.flow, spread.ways, items, spread.bytes);
     client_.copier().for_sockets().run(shares, false, [&](size_t worker) {
       for (auto slice = slicer.next(worker); slice.count > 0; slice = slicer.next(worker))
         work(slice.first, slice.count, spread.ways[worker]);
@@ -503,12 +503,12 @@ class TcpPath final : public DataPath {
     const std::vector<uint64_t> room = lengths_of(blocks);
     std::mutex merging;
     const Spread spread = spread_of(Flow::kIn, total_bytes(blocks), blocks.size());
-    run(spread, [&](size_t first, size_t count, std::optional<size_t> rail) {
+    run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto own = std::span(blocks).subspan(first, count);
       GetOutcome part;
       Deadline wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
-      Exchange exchange(session_, wait, true, rail);
+      Exchange exchange(session_, wait, true, path);
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {

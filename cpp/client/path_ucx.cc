@@ -35,20 +35,20 @@ struct Round {
 
 // `sizes` has the size of each item's range, or zero for an item that does not move.
 template <class PartBytes>
-std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range, size_t rails,
+std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range, size_t paths,
                                PartBytes&& part_bytes_of) {
-  const uint64_t share = std::reduce(sizes.begin(), sizes.end()) / (2 * std::max<size_t>(rails, 1));
+  const uint64_t share = std::reduce(sizes.begin(), sizes.end()) / (2 * std::max<size_t>(paths, 1));
   const uint64_t round_bytes =
-      rails < 2 ? kPassageBytes : std::clamp(share, kRoundBytesMin, kPassageBytes);
+      paths < 2 ? kStagingBufferBytes : std::clamp(share, kRoundBytesMin, kStagingBufferBytes);
   std::vector<Round> rounds;
   for (size_t first = 0, end = 0; first < sizes.size(); first = end) {
     end = chunk_end(sizes, first, round_bytes);
     uint64_t bytes = 0;
     for (size_t i = first; i < end; ++i) bytes += sizes[i];
-    if (bytes > 0 && bytes <= kPassageBytes) rounds.push_back({first, end, range, 0, bytes});
-    if (bytes <= kPassageBytes) continue;
+    if (bytes > 0 && bytes <= kStagingBufferBytes) rounds.push_back({first, end, range, 0, bytes});
+    if (bytes <= kStagingBufferBytes) continue;
     const uint64_t part = part_bytes_of(first);
-    const uint64_t most = std::max<uint64_t>(1, kPassageBytes / part) * part;
+    const uint64_t most = std::max<uint64_t>(1, kStagingBufferBytes / part) * part;
     for (uint64_t at = 0; at < bytes; at += most) {
       const uint64_t some = std::min(most, bytes - at);
       rounds.push_back({first, end, {range.first + at, some}, at, some});
@@ -66,7 +66,7 @@ Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
 
 // Adds the reads that bring a leased block's range to `target`, and returns its size.
 uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
-                   std::vector<Window::Piece>* pieces) {
+                   std::vector<RemoteMemory::Piece>* pieces) {
   const uint64_t end = range.end(block.length);
   uint64_t start = 0;  // of the extent, in the block
   for (const Extent& extent : block.extents) {
@@ -96,34 +96,35 @@ void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64
 // Threads: any.
 class Routing {
  public:
-  Routing(NodeSession& session, Window& to, Flow flow)
-      : window(to), session_(session), flow_(flow) {}
+  Routing(NodeSession& session, RemoteMemory& to, Flow flow)
+      : remote_memory(to), session_(session), flow_(flow) {}
 
   // Calls move(rail, wait, &on_gpu) until it has not failed by its rail; TCP has no rail.
   template <class Move>
   Io run(uint64_t bytes, const Deadline& wait, Move&& move) {
-    while (const auto rail =
-               failures_.load() < 2 ? window.rails().deal(flow_, bytes) : std::nullopt) {
+    while (const auto path =
+               failures_.load() < 2 ? remote_memory.paths().deal(flow_, bytes) : std::nullopt) {
       const Nanos began = monotonic_now();
       bool on_gpu = false;
-      const Io io = move(rail, wait, &on_gpu);
-      if (io == Io::kDone) window.rails().moved(*rail, flow_, bytes, monotonic_now() - began);
+      const Io io = move(path, wait, &on_gpu);
+      if (io == Io::kDone)
+        remote_memory.paths().moved(*path, flow_, bytes, monotonic_now() - began);
       if (io != Io::kLost && io != Io::kTimedOut) return io;
       if (const Io over = check_deadline(wait); over != Io::kDone) return over;
       if (on_gpu) {
-        window.lose_gpus();
-      } else if (window.rails().up(*rail)) {
-        window.rails().fail(*rail,
-                            io == Io::kLost ? "its connection has failed" : "it has stalled");
+        remote_memory.lose_gpus();
+      } else if (remote_memory.paths().up(*path)) {
+        remote_memory.paths().fail(
+            *path, io == Io::kLost ? "its connection has failed" : "it has stalled");
         failures_.fetch_add(1);
-        session_.wake_keeper();
+        session_.wake_maintenance();
       }
     }
     bool on_gpu = false;
     return move(std::nullopt, wait, &on_gpu);
   }
 
-  Window& window;
+  RemoteMemory& remote_memory;
 
  private:
   NodeSession& session_;
@@ -136,42 +137,46 @@ class UcxPath final : public DataPath {
   using DataPath::DataPath;
   const char* name() const override { return "ucx"; }
   std::string reason() const override {
-    const auto window = session_.window(session_.incarnation());
-    if (window == nullptr) return session_.reason();
-    if (window->awaits_keys()) return "the node is registering its pool, so blocks go over TCP";
-    const std::string lanes = window->lanes();
-    return lanes.empty() ? "no path over UCX is up, so blocks go over TCP" : lanes + window->gpus();
+    const auto remote_memory = session_.remote_memory(session_.incarnation());
+    if (remote_memory == nullptr) return session_.reason();
+    if (remote_memory->awaits_keys())
+      return "the node is registering its pool, so blocks go over TCP";
+    const std::string lanes = remote_memory->lanes();
+    return lanes.empty() ? "no path over UCX is up, so blocks go over TCP"
+                         : lanes + remote_memory->gpus();
   }
 
   // Only the CPU picks a reader's share of the heads out of whole blocks.
   bool takes_gpu(const Device& device, ByteRange range) override {
     if (device.paths().direct()) return range.stride == 0;
-    const auto window = session_.window(session_.incarnation());
-    if (window != nullptr && window->reaches_gpus())
-      window->lose_gpus("the GPU takes the staged path");
+    const auto remote_memory = session_.remote_memory(session_.incarnation());
+    if (remote_memory != nullptr && remote_memory->reaches_gpus())
+      remote_memory->lose_gpus("the GPU takes the staged path");
     return false;
   }
   std::string gpu_path(const Device& device) const override {
-    const auto window = session_.window(session_.incarnation());
-    if (window != nullptr && window->reaches_gpus())
+    const auto remote_memory = session_.remote_memory(session_.incarnation());
+    if (remote_memory != nullptr && remote_memory->reaches_gpus())
       return device.describe("by GPUDirect, reordered on the GPU");
-    return DataPath::gpu_path(device) + (window == nullptr ? "" : window->why_no_gpudirect());
+    return DataPath::gpu_path(device) +
+           (remote_memory == nullptr ? "" : remote_memory->why_no_gpudirect());
   }
 
   Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override {
-    const auto window = session_.window(grants.incarnation);
-    if (window == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
-    const size_t rails = window->rails().for_slices(Flow::kOut).size();
-    if (rails == 0 && gpu_of(blocks) == nullptr) return tcp_->write(grants, blocks, range, limits);
-    Routing routing(session_, *window, Flow::kOut);
+    const auto remote_memory = session_.remote_memory(grants.incarnation);
+    if (remote_memory == nullptr)
+      return Status::kUnavailable;  // The node that granted them is gone.
+    const size_t paths = remote_memory->paths().for_slices(Flow::kOut).size();
+    if (paths == 0 && gpu_of(blocks) == nullptr) return tcp_->write(grants, blocks, range, limits);
+    Routing routing(session_, *remote_memory, Flow::kOut);
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
     CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
-    overlap(plan_rounds(sizes, range, rails, [&](size_t) { return grants.part_bytes; }), blocks,
+    overlap(plan_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }), blocks,
             limits, [&](std::span<const Round> rounds) {
               for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
                 const Status status = write_round(routing, grants, rounds[i], blocks, own);
@@ -187,22 +192,23 @@ class UcxPath final : public DataPath {
     outcome.too_small = find_too_small(leases, first, blocks, range);
     if (outcome.too_small) return outcome;
     const auto items = std::span(leases.items).subspan(first, blocks.size());
-    const auto window = leases.ended ? nullptr : session_.window(leases.incarnation);
-    const size_t rails = window == nullptr ? 0 : window->rails().for_slices(Flow::kIn).size();
-    if (window != nullptr && rails == 0 && gpu_of(blocks) == nullptr)
+    const auto remote_memory = leases.ended ? nullptr : session_.remote_memory(leases.incarnation);
+    const size_t paths =
+        remote_memory == nullptr ? 0 : remote_memory->paths().for_slices(Flow::kIn).size();
+    if (remote_memory != nullptr && paths == 0 && gpu_of(blocks) == nullptr)
       return tcp_->read(leases, first, blocks, range, limits);
     for (size_t i = 0; i < items.size(); ++i) {
       if (!items[i]) continue;
-      outcome.statuses[i] = window == nullptr ? Status::kUnavailable : Status::kOk;
-      if (window != nullptr) outcome.bytes[i] = range.size(items[i]->length);
+      outcome.statuses[i] = remote_memory == nullptr ? Status::kUnavailable : Status::kOk;
+      if (remote_memory != nullptr) outcome.bytes[i] = range.size(items[i]->length);
     }
-    outcome.revoked = window == nullptr && !blocks.empty();
-    if (window == nullptr) return outcome;
-    Routing routing(session_, *window, Flow::kIn);
+    outcome.revoked = remote_memory == nullptr && !blocks.empty();
+    if (remote_memory == nullptr) return outcome;
+    Routing routing(session_, *remote_memory, Flow::kIn);
     std::atomic<Io> failed{Io::kDone};  // After one round has failed, the others are not tried.
     std::atomic<bool> revoked{false};
     overlap(
-        plan_rounds(outcome.bytes, range, rails, [&](size_t i) { return items[i]->part_bytes; }),
+        plan_rounds(outcome.bytes, range, paths, [&](size_t i) { return items[i]->part_bytes; }),
         blocks, limits, [&](std::span<const Round> rounds) {
           bool unseen = false;
           for (const Round& round : rounds) {
@@ -243,13 +249,14 @@ class UcxPath final : public DataPath {
                      const Memories& blocks, const CallLimits& limits) {
     Status status = Status::kOk;
     const Io io = routing.run(
-        round.bytes, client_.copy_wait(limits), [&](auto rail, const Deadline& wait, bool* on_gpu) {
+        round.bytes, client_.copy_wait(limits), [&](auto path, const Deadline& wait, bool* on_gpu) {
           const auto buffer =
-              buffers_.take(routing.window, rail, round.bytes, gpu_of(blocks), wait);
+              buffers_.take(routing.remote_memory, path, round.bytes, gpu_of(blocks), wait);
           *on_gpu = buffer.slots.on_gpu;
           if (!buffer) return Io::kLost;
           Io moved = Io::kRefused;
-          status = write_from(buffer, routing.window, rail, grants, round, blocks, limits, &moved);
+          status = write_from(buffer, routing.remote_memory, path, grants, round, blocks, limits,
+                              &moved);
           return moved;
         });
     return status != Status::kOk ? status : status_of(io);
@@ -257,9 +264,9 @@ class UcxPath final : public DataPath {
 
   // `moved` is set if the node has answered, and says how its read has ended. The node has ended a
   // read that failed, so the round may go again.
-  Status write_from(const UcxBuffers::Buffer& buffer, Window& window, std::optional<size_t> rail,
-                    GrantBatch& grants, const Round& round, const Memories& blocks,
-                    const CallLimits& limits, Io* moved) {
+  Status write_from(const UcxBuffers::Buffer& buffer, RemoteMemory& remote_memory,
+                    std::optional<size_t> path, GrantBatch& grants, const Round& round,
+                    const Memories& blocks, const CallLimits& limits, Io* moved) {
     wire::Fetch message;
     message.attempt = grants.id;
     message.first = round.range.first;
@@ -288,9 +295,9 @@ class UcxPath final : public DataPath {
     const Deadline wait = client_.copy_wait(limits);
     wire::Fetched fetched;
     Io io = Io::kDone;
-    if (rail) {
-      window.address(*rail, &message);
-      message.wait_ns = Window::one_try(wait).deadline - monotonic_now();
+    if (path) {
+      remote_memory.address(*path, &message);
+      message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
       // Without a reply the node may still read the buffer when another put has it. That is
       // harmless, because these items are then never committed.
       Exchange exchange(session_, wait);
@@ -342,13 +349,13 @@ class UcxPath final : public DataPath {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
     LeaseBatch staged;  // It has the same items, with slots in the buffer.
-    const auto move = [&](std::optional<size_t> rail, const Deadline& wait, bool* on_gpu) {
+    const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
-      buffer = buffers_.take(routing.window, rail, round.bytes, gpu, wait);
+      buffer = buffers_.take(routing.remote_memory, path, round.bytes, gpu, wait);
       if (!buffer) return Io::kLost;
       *on_gpu = buffer.slots.on_gpu;
       staged.items = slice(leases.items, first + round.first, first + round.end);
-      std::vector<Window::Piece> pieces;
+      std::vector<RemoteMemory::Piece> pieces;
       uint64_t at = 0;
       for (auto& item : staged.items) {
         if (!item) continue;
@@ -356,7 +363,7 @@ class UcxPath final : public DataPath {
         item->extents = staged_extents(at, round.range, size);
         at += size;
       }
-      if (rail) return routing.window.read(*rail, pieces, Window::one_try(wait));
+      if (path) return routing.remote_memory.read(*path, pieces, RemoteMemory::one_try(wait));
       return receive_round(
           {leases.id, static_cast<uint32_t>(first + round.first),
            std::vector(staged.items.size(), round.bytes), round.range.first, round.range.bytes},
@@ -365,7 +372,8 @@ class UcxPath final : public DataPath {
     Io io = failed->load();
     if (io == Io::kDone) io = routing.run(round.bytes, client_.copy_wait(limits), move);
     if (io != Io::kDone) failed->store(io);
-    if (std::string error; buffer.slots.on_gpu && !gpu->device().see_card(&error)) gpu->fail(error);
+    if (std::string error; buffer.slots.on_gpu && !gpu->device().flush_rdma_writes(&error))
+      gpu->fail(error);
     const Memories targets = slice(blocks, round.first, round.end);
     GetOutcome some = GetOutcome::all(targets.size(), status_of(io));
     if (io == Io::kDone) {

@@ -12,10 +12,10 @@ Nanos stall_within(const Deadline& wait) {
 }
 
 // The node takes a path for sound once it hears its number, so a probe comes before that.
-std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
+std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
-  rails.aim(rail, &wanted);
-  wanted.stall = rails.has_other(rail) ? stall_within(wait) : 0;
+  paths.aim(path, &wanted);
+  wanted.stall = paths.has_other(path) ? stall_within(wait) : 0;
   auto link = Link::open(wanted, wait, failure);
   if (link == nullptr) return nullptr;
   if (wire::Probed echo; probes && link->version() >= 4) {
@@ -25,25 +25,27 @@ std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wante
       return nullptr;
     }
   }
-  link->take_rail(rail, rails.number(rail));
+  link->take_path(path, paths.number(path));
   return link;
 }
 
 // All nodes of a cluster are likely to be alike, so a process says each thing once.
-void warn_of_nics(const std::string& node, const Rails* rails, Window* window, bool has_choice) {
+void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
+                  bool has_choice) {
   static std::atomic_flag said_shared, said_unused;
-  const auto is_chosen = [](const Rails* some) {
+  const auto is_chosen = [](const NetworkPaths* some) {
     return some != nullptr && std::ranges::count(some->report(), "choice", &PathReport::near) > 0;
   };
-  if (const std::string shared = rails == nullptr ? "" : rails->shared_nics();
+  if (const std::string shared = paths == nullptr ? "" : paths->shared_nics();
       !shared.empty() && !said_shared.test_and_set())
     add_notice("warning",
                shown(node + ": several paths share a NIC of this host (" + shared +
                      "), since no other is up and has a route there (in one flat subnet, that "
                      "needs arp_ignore=1, arp_announce=2 and rp_filter=2)"));
-  const bool has_paths = rails != nullptr || window != nullptr;
-  if (has_choice && has_paths && !is_chosen(rails) &&
-      !(window != nullptr && is_chosen(&window->rails())) && !said_unused.test_and_set())
+  const bool has_paths = paths != nullptr || remote_memory != nullptr;
+  if (has_choice && has_paths && !is_chosen(paths) &&
+      !(remote_memory != nullptr && is_chosen(&remote_memory->paths())) &&
+      !said_unused.test_and_set())
     add_notice("warning", shown(node + ": no NIC of nics= or KVSTORE_NICS has a route to it, so "
                                        "blocks take other NICs"));
 }
@@ -51,31 +53,31 @@ void warn_of_nics(const std::string& node, const Rails* rails, Window* window, b
 void PathUpkeep::probe() {
   std::unique_lock lock(session_.mutex_);
   std::unique_ptr<Link>& control = session_.control_;
-  const std::shared_ptr<Rails> rails = session_.current_.rails;
-  if (rails == nullptr || control == nullptr || !control->idle_and_alive()) return;
-  const size_t of_control = control->rail();
+  const std::shared_ptr<NetworkPaths> paths = session_.current_.paths;
+  if (paths == nullptr || control == nullptr || !control->idle_and_alive()) return;
+  const size_t of_control = control->path();
   const bool stalled = control->idle_and_stalled(timing.control_stall);
   const Link::Wanted wanted = session_.data_connection();
   const uint64_t incarnation = session_.incarnation();
   lock.unlock();
-  if (stalled && rails->up(of_control)) rails->fail(of_control, "it has stalled");
-  rails->choose_again();
-  for (const size_t rail : rails->due()) {
+  if (stalled && paths->up(of_control)) paths->fail(of_control, "it has stalled");
+  paths->choose_again();
+  for (const size_t path : paths->due()) {
     Failure failure;
     const Deadline wait = session_.default_wait(8 * timing.stall_max);
-    auto link = open_on_path(*rails, rail, wanted, wait, &failure, true);
+    auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
     // The node has restarted or ended the session, which a dead control connection does not show.
-    if (failure.is_refusal(wire::Why::kSession) && rails->has_worked(rail)) {
+    if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
       return;
     }
     if (link == nullptr) {
-      rails->fail(rail, failure.detail);
+      paths->fail(path, failure.detail);
       continue;
     }
-    rails->works(rail, link->own_nic());
+    paths->works(path, link->own_nic());
     lock.lock();
     if (incarnation == session_.incarnation()) session_.pool_.add_idle(std::move(link));
     lock.unlock();
@@ -84,9 +86,9 @@ void PathUpkeep::probe() {
 
 void PathUpkeep::leave_failed() {
   std::unique_lock lock(session_.mutex_);
-  const std::shared_ptr<Rails> rails = session_.current_.rails;
-  if (rails == nullptr || session_.control_ == nullptr || session_.health_.is_silent()) return;
-  const bool moves = !rails->up(session_.control_->rail()) || !claimants_.empty();
+  const std::shared_ptr<NetworkPaths> paths = session_.current_.paths;
+  if (paths == nullptr || session_.control_ == nullptr || session_.health_.is_silent()) return;
+  const bool moves = !paths->up(session_.control_->path()) || !claimants_.empty();
   const ConnectionPool::Links stranded = session_.pool_.take_stranded();
   lock.unlock();
   if (moves) move_control();
@@ -95,8 +97,8 @@ void PathUpkeep::leave_failed() {
     if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
       return;
   }
-  for (const size_t rail : rails->take_unreported())
-    Exchange(session_, session_.default_wait()).send(wire::Ping{rails->number(rail), true});
+  for (const size_t path : paths->take_unreported())
+    Exchange(session_, session_.default_wait()).send(wire::Ping{paths->number(path), true});
 }
 
 // The node ends a session with its control connection, so that must leave a failed path. A
@@ -130,13 +132,13 @@ void PathUpkeep::move_control() {
 
 void PathUpkeep::probe_rdma() {
   std::unique_lock lock(session_.mutex_);
-  const std::shared_ptr<Window> window = session_.current_.window;
-  if (window == nullptr) return;
+  const std::shared_ptr<RemoteMemory> remote_memory = session_.current_.remote_memory;
+  if (remote_memory == nullptr) return;
   Link::Wanted wanted = session_.data_connection();
-  if (const auto& rails = session_.current_.rails) rails->aim(rails->pick({}), &wanted);
+  if (const auto& paths = session_.current_.paths) paths->aim(paths->pick({}), &wanted);
   lock.unlock();
-  window->probe(wanted);
-  for (const wire::Ping& ping : window->take_news())
+  remote_memory->probe(wanted);
+  for (const wire::Ping& ping : remote_memory->take_updates())
     Exchange(session_, session_.default_wait()).send(ping);
 }
 

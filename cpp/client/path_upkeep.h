@@ -1,4 +1,4 @@
-// The background work on a session's paths (rails.h, window.h): it probes those that rest, and moves
+// The background work on a session's paths (network_paths.h, remote_memory.h): it probes those that rest, and moves
 // the session off those that have failed.
 // Threads: the keeper's, one round at a time. It takes the session's mutex.
 #pragma once
@@ -9,9 +9,10 @@ namespace kvstore {
 
 class NodeSession;
 
-class Window;
+class RemoteMemory;
 // Says if paths share a NIC, or if the user `has_choice` of NICs and none of those is in use.
-void warn_of_nics(const std::string& node, const Rails* rails, Window* window, bool has_choice);
+void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
+                  bool has_choice);
 
 class PathUpkeep {
  public:
@@ -32,7 +33,7 @@ class PathUpkeep {
 
 // A path has stalled if nothing was acknowledged for an eighth of the call's time, within bounds.
 Nanos stall_within(const Deadline& wait);
-std::unique_ptr<Link> open_on_path(Rails& rails, size_t rail, Link::Wanted wanted,
+std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes = false);
 
 }  // namespace kvstore

@@ -32,7 +32,7 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     const bool done = answer.result == Answer::kApplied || (answer.is_dead() && !node.keeps);
     if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_be_owed)) {
       if (answer.result == Answer::kApplied) applied_at_ += node.epoch;
-      reached_[node.epoch] = answer.roster;
+      reached_[node.epoch] = answer.member_records;
       if (!done && list_.defers) away_.emplace(node.epoch, node.address);
       continue;
     }
@@ -61,11 +61,11 @@ void Removal::finish(Nanos now) {
   if (!list_.fresh) {
     // The nodes can tell whether the members have changed since this client last had the list.
     const auto differs = [&](auto& node) {
-      return node.second != 0 && node.second != list_.roster;
+      return node.second != 0 && node.second != list_.member_records;
     };
-    const auto agrees = [&](auto& node) { return node.second == list_.roster; };
+    const auto agrees = [&](auto& node) { return node.second == list_.member_records; };
     if (!away_.empty() || list_.any_forgotten ||
-        (list_.roster != 0 &&
+        (list_.member_records != 0 &&
          (std::ranges::any_of(reached_, differs) || std::ranges::none_of(reached_, agrees))))
       retry("no master answers, and " + absent_nodes() + " may not have been reached",
             list_.stores_removals ? now : kNever, "; call again when a master answers");
@@ -74,7 +74,8 @@ void Removal::finish(Nanos now) {
   to_defer_ = list_.forgotten;
   for (const auto& [epoch, address] : away_) to_defer_.push_back(epoch);
   std::erase_if(to_defer_, [&](uint64_t epoch) { return deferred_.contains(epoch); });
-  if (!to_defer_.empty() || deferred_roster_.value_or(list_.roster) != list_.roster)
+  if (!to_defer_.empty() ||
+      deferred_membership_.value_or(list_.member_records) != list_.member_records)
     step_ = Step::kDefer;
 }
 
@@ -83,8 +84,9 @@ void Removal::on_deferred(const wire::Deferred& reply, Nanos now) {
     return retry("it cannot be stored for " + absent_nodes() + ": " + reply.error, now,
                  "; call again when the masters can write their state");
   deferred_.insert(to_defer_.begin(), to_defer_.end());
-  deferred_roster_ = reply.roster;
-  if (reply.roster != list_.roster) return retry("the list of nodes keeps changing", now);
+  deferred_membership_ = reply.member_records;
+  if (reply.member_records != list_.member_records)
+    return retry("the list of nodes keeps changing", now);
   step_ = Step::kDone;
 }
 

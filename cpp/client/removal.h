@@ -5,7 +5,7 @@
 //
 // The list is taken again since a node that joins meanwhile may have copied blocks from the others.
 // It is also deferred for a listed member whose process has ended, if the master stores that durably
-// (master/roster.h). A silent member may still serve, so it fails a removal or a clear until the
+// (master/member_records.h). A silent member may still serve, so it fails a removal or a clear until the
 // masters no longer list it. An unpin is deferred for it too.
 // Threads: one. No clock or socket in here: `now` is an argument.
 #pragma once
@@ -31,7 +31,7 @@ struct MemberList {
   bool fresh = false;   // A master has just answered. Otherwise this is what the client remembers.
   bool defers = false;  // The master speaks wire 4.
   // These are as in wire::Located.
-  uint64_t roster = 0;
+  uint64_t member_records = 0;
   bool any_forgotten = false;
   Nanos complete_in = 0;
   std::vector<uint64_t> forgotten;
@@ -63,7 +63,7 @@ class Removal {
       kOtherProcess,   // Another epoch answers at its address.
     };
     Result result = kSilent;
-    uint64_t roster = 0;  // as in wire::Applied
+    uint64_t member_records = 0;  // as in wire::Applied
     bool is_dead() const { return result == kNobodyListens || result == kOtherProcess; }
   };
   void on_answers(const std::vector<Answer>& answers, Nanos now);  // one for each target
@@ -101,7 +101,7 @@ class Removal {
   std::map<uint64_t, std::string> away_;  // by epoch: the address
   std::set<uint64_t> deferred_;
   std::vector<uint64_t> to_defer_, blocking_;
-  std::optional<uint64_t> deferred_roster_;
+  std::optional<uint64_t> deferred_membership_;
   bool waited_for_members_ = false, asks_master_ = true, is_not_journaled_ = false;
   uint64_t applied_at_ = 0;
   std::string error_;

@@ -37,7 +37,7 @@ struct Transfer {
   std::atomic<bool> done{false};
   bool is_save = false;
   // A save lets the running one finish that ends in its long head, if that is quick, so that it finds
-  // the head named (node/named_chains.h).
+  // the head named (node/registered_prefixes.h).
   struct Ids {
     uint64_t head = 0, end = 0;
   } chain;

@@ -6,44 +6,45 @@
 
 namespace kvstore {
 
-UcxBuffers::Buffer UcxBuffers::take(Window& window, std::optional<size_t> rail, uint64_t bytes,
-                                    GpuCall* gpu, const Deadline& wait) {
-  if (gpu != nullptr && rail && window.reaches_gpus() && bytes <= kPassageBytes) {
-    if (Buffer buffer = take_on_gpu(window, *rail, gpu->device(), wait)) return buffer;
+UcxBuffers::Buffer UcxBuffers::take(RemoteMemory& remote_memory, std::optional<size_t> path,
+                                    uint64_t bytes, GpuCall* gpu, const Deadline& wait) {
+  if (gpu != nullptr && path && remote_memory.reaches_gpus() && bytes <= kStagingBufferBytes) {
+    if (Buffer buffer = take_on_gpu(remote_memory, *path, gpu->device(), wait)) return buffer;
   }
   std::string error;
-  Fabric& fabric = window.fabric(rail.value_or(0));
-  Fabric::Passage* const passage = fabric.take_passage(bytes, &error);
-  if (passage == nullptr && rail) {
-    window.rails().fail(*rail, "no buffer could be registered: " + error);
+  Fabric& fabric = remote_memory.fabric(path.value_or(0));
+  Fabric::StagingBuffer* const staging = fabric.take_staging(bytes, &error);
+  if (staging == nullptr && path) {
+    remote_memory.paths().fail(*path, "no buffer could be registered: " + error);
     return {};
   }
-  if (passage == nullptr) {  // TCP needs no registration.
+  if (staging == nullptr) {  // TCP needs no registration.
     const auto plain = std::make_shared<std::vector<uint8_t>>(bytes);
     return {{plain->data(), 0}, {}, plain};
   }
-  std::shared_ptr<void> loan(passage,
-                             [&fabric](Fabric::Passage* one) { fabric.give_passage(one); });
-  if (gpu != nullptr && passage->pin == nullptr && !pins_refused_.load()) {
-    passage->pin = gpu->device().pin(passage->memory, &error);
-    if (passage->pin == nullptr && !pins_refused_.exchange(true))
+  std::shared_ptr<void> loan(staging,
+                             [&fabric](Fabric::StagingBuffer* one) { fabric.give_staging(one); });
+  if (gpu != nullptr && staging->pin == nullptr && !pins_refused_.load()) {
+    staging->pin = gpu->device().pin(staging->memory, &error);
+    if (staging->pin == nullptr && !pins_refused_.exchange(true))
       add_notice("warning", "the CPU copies blocks between UCX's buffers and the GPU's: " + error);
   }
-  return {{passage->memory.data(), passage->pin == nullptr ? 0 : UINT64_MAX},
-          passage->key,
+  return {{staging->memory.data(), staging->pin == nullptr ? 0 : UINT64_MAX},
+          staging->key,
           std::move(loan)};
 }
 
-UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, size_t rail, const Device& device,
-                                           const Deadline& wait) {
+UcxBuffers::Buffer UcxBuffers::take_on_gpu(RemoteMemory& remote_memory, size_t path,
+                                           const Device& device, const Deadline& wait) {
   std::unique_lock lock(mutex_);
   const auto idle = std::ranges::find_if(on_gpu_, [&](const auto& one) {
-    return !one->used && one->fabric == &window.fabric(rail) && &one->memory->device() == &device;
+    return !one->used && one->fabric == &remote_memory.fabric(path) &&
+           &one->memory->device() == &device;
   });
   OnGpu* one = idle == on_gpu_.end() ? nullptr : idle->get();
   if (one == nullptr) {
     lock.unlock();
-    auto made = make_on_gpu(window, rail, device, wait);
+    auto made = make_on_gpu(remote_memory, path, device, wait);
     if (made == nullptr) return {};
     lock.lock();
     one = on_gpu_.emplace_back(std::move(made)).get();
@@ -58,23 +59,24 @@ UcxBuffers::Buffer UcxBuffers::take_on_gpu(Window& window, size_t rail, const De
 }
 
 // Returns null, and ends GPUDirect, if the GPU is full or the NIC cannot reach it.
-std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(Window& window, size_t rail,
+std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_memory, size_t path,
                                                            const Device& device,
                                                            const Deadline& wait) {
   std::string error;
   auto made = std::make_unique<OnGpu>();
-  made->memory = device.allocate(kPassageBytes, &error);
+  made->memory = device.allocate(kStagingBufferBytes, &error);
   if (made->memory == nullptr) {
-    window.lose_gpus("the GPU has no room for a buffer");
+    remote_memory.lose_gpus("the GPU has no room for a buffer");
     return nullptr;
   }
-  made->fabric = &window.fabric(rail);
-  made->region = window.fabric(rail).lend(made->memory->bytes(), &error);
-  const Window::Piece some{made->memory->bytes().data(), {0, 8}};
-  const Io io =
-      made->region == nullptr ? Io::kLost : window.read(rail, {&some, 1}, Window::one_try(wait));
-  if (io == Io::kDone && device.see_card(&error)) return made;
-  if (io != Io::kCancelled) window.lose_gpus();
+  made->fabric = &remote_memory.fabric(path);
+  made->region = remote_memory.fabric(path).lend(made->memory->bytes(), &error);
+  const RemoteMemory::Piece some{made->memory->bytes().data(), {0, 8}};
+  const Io io = made->region == nullptr
+                    ? Io::kLost
+                    : remote_memory.read(path, {&some, 1}, RemoteMemory::one_try(wait));
+  if (io == Io::kDone && device.flush_rdma_writes(&error)) return made;
+  if (io != Io::kCancelled) remote_memory.lose_gpus();
   return nullptr;
 }
 

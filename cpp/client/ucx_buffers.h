@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "client/window.h"
+#include "client/remote_memory.h"
 #include "gpu/gpu_call.h"
 #include "transfer/gpu_blocks.h"
 
@@ -26,7 +26,7 @@ class UcxBuffers {
   // `gpu` is null for host memory, and `rail` is empty for TCP.
   // The result is false, and the rail has failed, if its NIC registers no more memory.
   // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
-  Buffer take(Window& window, std::optional<size_t> rail, uint64_t bytes, GpuCall* gpu,
+  Buffer take(RemoteMemory& remote_memory, std::optional<size_t> path, uint64_t bytes, GpuCall* gpu,
               const Deadline& wait);
 
  private:
@@ -37,9 +37,10 @@ class UcxBuffers {
     const Fabric* fabric = nullptr;
     bool used = false;
   };
-  Buffer take_on_gpu(Window& window, size_t rail, const Device& device, const Deadline& wait);
-  static std::unique_ptr<OnGpu> make_on_gpu(Window& window, size_t rail, const Device& device,
-                                            const Deadline& wait);
+  Buffer take_on_gpu(RemoteMemory& remote_memory, size_t path, const Device& device,
+                     const Deadline& wait);
+  static std::unique_ptr<OnGpu> make_on_gpu(RemoteMemory& remote_memory, size_t path,
+                                            const Device& device, const Deadline& wait);
 
   std::atomic<bool> pins_refused_{false};
   std::mutex mutex_;

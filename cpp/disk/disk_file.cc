@@ -23,7 +23,7 @@ namespace {
 
 constexpr char kMagic[16] = "kvstore blocks";
 constexpr uint32_t kFormat = 1;
-constexpr Nanos kLockPatience = 2'000 * kMillisecond;
+constexpr Nanos kLockTimeout = 2'000 * kMillisecond;
 constexpr uint64_t kFirstRegion = uint64_t{1} << 20;  // the header has room to grow
 constexpr uint64_t kRegionsWanted = 64;               // in a small file; larger ones have more
 
@@ -110,12 +110,12 @@ std::unique_ptr<DiskFile> DiskFile::open(const std::string& folder, uint64_t byt
       std::min<uint64_t>((bytes - kFirstRegion) / file->region_bytes_, 1U << 30));
   if (!file->open_locked(folder, failure) || !file->allocate(bytes, failure)) return nullptr;
   if (file->read_header()) return file;
-  int error = file->begin_anew();
+  int error = file->reinitialize();
   if (error == EINVAL && file->direct_) {  // Some file systems refuse O_DIRECT only now.
     file->direct_ = false;
     fcntl(file->descriptor_, F_SETFL, fcntl(file->descriptor_, F_GETFL) & ~O_DIRECT);
     if (file->read_header()) return file;
-    error = file->begin_anew();
+    error = file->reinitialize();
   }
   if (error != 0) {
     device_failed(failure, file->path_ + ": cannot be written", error);
@@ -148,7 +148,7 @@ bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
   }
   if (descriptor_ < 0) return device_failed(failure, path_ + ": cannot be opened", errno);
   // The kernel may still be closing what a killed owner had in flight.
-  const Nanos until = monotonic_now() + kLockPatience;
+  const Nanos until = monotonic_now() + kLockTimeout;
   while (flock(descriptor_, LOCK_EX | LOCK_NB) != 0) {
     if (errno != EWOULDBLOCK && errno != EINTR)
       return device_failed(failure, path_ + ": its file system cannot lock it", errno);
@@ -222,7 +222,7 @@ int DiskFile::write_header(const Id& id, uint64_t number) {
 
 int DiskFile::sync() const { return fdatasync(descriptor_) == 0 ? 0 : errno; }
 
-int DiskFile::begin_anew() {
+int DiskFile::reinitialize() {
   id_ = random_id();
   return write_header(id_, number_);
 }

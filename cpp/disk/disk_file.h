@@ -2,7 +2,7 @@
 //
 // Its header has the disk's id, the size of its regions, and the number of the journal's last change
 // that made something go: an older journal would bring it back.
-// Threads: everything is constant after open() and begin_anew(), but what write_number() writes.
+// Threads: everything is constant after open() and reinitialize(), but what write_number() writes.
 // Owns: the descriptor, and by it the lock that keeps a second owner out. A forked child has neither.
 #pragma once
 
@@ -52,8 +52,8 @@ class DiskFile {
   static uint64_t spare_page();  // to try the disk by
   void unlock() const;
   // These return 0, or an errno.
-  int begin_anew();   // a new id, which no journal has
-  int void_header();  // The file gets another identity on the disk, and keeps its own here.
+  int reinitialize();  // a new id, which no journal has
+  int void_header();   // The file gets another identity on the disk, and keeps its own here.
   int write_number(uint64_t number);  // It only grows. The header then has today's sizes too.
   int sync() const;
 

@@ -17,7 +17,7 @@ namespace kvstore {
 namespace {
 
 constexpr int kThreads = 16;  // so many requests are in flight
-constexpr std::chrono::seconds kEndPatience{2};
+constexpr std::chrono::seconds kEndTimeout{2};
 
 // All of it, whatever the system cuts it into; an errno.
 int move_bytes(const DiskRequest& request) {
@@ -78,7 +78,7 @@ class ThreadQueue final : public DiskQueue {
     std::unique_lock lock(shared_->mutex);
     shared_->ending = true;
     shared_->wanted.notify_all();
-    shared_->ended.wait_for(lock, kEndPatience, [this] { return shared_->num_threads == 0; });
+    shared_->ended.wait_for(lock, kEndTimeout, [this] { return shared_->num_threads == 0; });
   }
 
   static void serve(Shared& shared) {

@@ -19,7 +19,7 @@ namespace kvstore {
 namespace {
 
 constexpr unsigned kRingEntries = 256;
-constexpr std::chrono::seconds kRingPatience{2};
+constexpr std::chrono::seconds kRingTimeout{2};
 
 class UringQueue final : public DiskQueue {
  public:
@@ -37,7 +37,7 @@ class UringQueue final : public DiskQueue {
     shared_->ending = true;
     shared_->waiting.push_back(nullptr);  // an answer in any case: it ends the thread
     hand_over(*shared_);
-    shared_->ended.wait_for(lock, kRingPatience, [this] { return shared_->over; });
+    shared_->ended.wait_for(lock, kRingTimeout, [this] { return shared_->over; });
   }
   UringQueue(const UringQueue&) = delete;
   UringQueue& operator=(const UringQueue&) = delete;

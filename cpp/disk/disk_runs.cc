@@ -13,7 +13,7 @@ constexpr const char* kHistoryKey = "history";
 
 // The line does not have the last run's number, which is the journal's own.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
-    : disk_(disk), roster_id_(head == nullptr ? 0 : journal_number(*head, kRosterKey)) {
+    : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
     if (!disk.on()) write();  // It waits for a master, and this start may fail before its run.

@@ -11,12 +11,12 @@ namespace kvstore {
 
 class DiskRuns {
  public:
-  static constexpr const char* kRosterKey = "member of";
+  static constexpr const char* kMembershipKey = "member of";
 
   // `head` is that of the disk's journal, or null if the disk begins empty.
   DiskRuns(Regions& disk, const JournalTable* head);
 
-  uint64_t roster_id() const { return roster_id_; }  // as in DiskHistory
+  uint64_t membership_id() const { return membership_id_; }  // as in DiskHistory
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
   // The masters have stored this run, and the disk is about to take blocks. Only the latest runs stay.
@@ -28,7 +28,7 @@ class DiskRuns {
   uint64_t write();  // Returns the number of its transaction. REQUIRES: mutex_ is held.
 
   Regions& disk_;
-  const uint64_t roster_id_;
+  const uint64_t membership_id_;
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::vector<DiskPosition> runs_;

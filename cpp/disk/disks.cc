@@ -115,7 +115,7 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
 bool Disks::fits(uint64_t bytes) {
   if (bytes <= region_bytes()) return true;
   ++num_refused_;
-  if (!told_too_large_.exchange(true)) {
+  if (!reported_too_large_.exchange(true)) {
     disks_[0]->say("ssd: blocks over " + std::to_string(region_bytes() >> 20) +
                    " MiB are not kept; a larger capacity raises this limit, up to 64 MiB");
   }

@@ -117,7 +117,7 @@ class Disks {
   bool wait_for_journals(Nanos deadline);
   bool void_all();
   bool any_other_on(const Regions& disk) const;
-  void tell_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
+  void report_to_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
   void keep_stale_marks();
 
   const std::shared_ptr<DisksCommon> common_ = std::make_shared<DisksCommon>();
@@ -129,7 +129,7 @@ class Disks {
   bool unjournaled_ = false;         // No disk has a journal. It is constant after begin_restore().
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
-  std::atomic<bool> told_too_large_{false};
+  std::atomic<bool> reported_too_large_{false};
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.

@@ -44,7 +44,7 @@ void Disks::note(const std::string& key, const std::string& value) {
   for (const auto& disk : disks_) disk->note(key, value);
 }
 
-void Disks::tell_others(const Regions& disk, bool stale) {
+void Disks::report_to_others(const Regions& disk, bool stale) {
   if (stale_[disk.number()] == stale) return;
   stale_[disk.number()] = stale;
   for (const auto& other : disks_) {
@@ -56,9 +56,9 @@ void Disks::tell_others(const Regions& disk, bool stale) {
 void Disks::keep_stale_marks() {
   const std::lock_guard lock(mutex_);
   for (const auto& disk : disks_) {
-    const bool told = disk->wait_journaled(0);
-    if (told && disk->on()) tell_others(*disk, false);
-    if (!told && !disk->on() && any_other_on(*disk)) tell_others(*disk, true);
+    const bool reported = disk->wait_journaled(0);
+    if (reported && disk->on()) report_to_others(*disk, false);
+    if (!reported && !disk->on() && any_other_on(*disk)) report_to_others(*disk, true);
   }
 }
 
@@ -81,7 +81,7 @@ bool Disks::wait_for_journals(Nanos deadline) {
     if (!any_other_on(*disk)) return false;
     {
       const std::lock_guard lock(mutex_);
-      tell_others(*disk, true);
+      report_to_others(*disk, true);
     }
     bool marked = false;
     for (const auto& other : disks_)

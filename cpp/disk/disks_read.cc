@@ -23,7 +23,7 @@ constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
 using Result = TierReader::Result;
 
 // Blocks [first, end) of a call, which lie side by side in one region.
-struct Stretch {
+struct ReadChunk {
   size_t first = 0;
   size_t end = 0;
   uint32_t disk = 0;
@@ -54,19 +54,19 @@ std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, 
 class Arrivals {
  public:
   struct Awaited {
-    Stretch stretch;
+    ReadChunk chunk;
     size_t num_requests = 1;
   };
   void end_request(Awaited& awaited, int error) {
     {
       const std::lock_guard lock(mutex_);
-      if (error != 0) awaited.stretch.error = error;
+      if (error != 0) awaited.chunk.error = error;
       if (--awaited.num_requests > 0) return;
-      stretches_.push_back(std::move(awaited.stretch));
+      stretches_.push_back(std::move(awaited.chunk));
     }
     any_.notify_one();
   }
-  std::vector<Stretch> wait(Nanos until) {
+  std::vector<ReadChunk> wait(Nanos until) {
     std::unique_lock lock(mutex_);
     any_.wait_until(lock, to_time_point(until), [this] { return !stretches_.empty(); });
     return std::exchange(stretches_, {});
@@ -75,25 +75,25 @@ class Arrivals {
  private:
   std::mutex mutex_;
   std::condition_variable any_;
-  std::vector<Stretch> stretches_;  // guarded by mutex_
+  std::vector<ReadChunk> stretches_;  // guarded by mutex_
 };
 
 // Short reads share a huge page.
 class Landing {
  public:
   explicit Landing(DiskMemories& memories) : memories_(memories) {}
-  bool give_memory(Stretch* stretch) {
-    if (left_.size() < stretch->length) {
+  bool give_memory(ReadChunk* chunk) {
+    if (left_.size() < chunk->length) {
       try {
-        memory_ = memories_.take(std::max(stretch->length, kDiskPage));
+        memory_ = memories_.take(std::max(chunk->length, kDiskPage));
       } catch (const std::bad_alloc&) {
         return false;
       }
       left_ = memory_->bytes();
     }
-    stretch->owner = memory_;
-    stretch->bytes = left_.first(stretch->length);
-    left_ = left_.subspan(stretch->length);
+    chunk->owner = memory_;
+    chunk->bytes = left_.first(chunk->length);
+    left_ = left_.subspan(chunk->length);
     return true;
   }
 
@@ -115,7 +115,7 @@ class DiskRead {
       start_more();
       if (next_ == wanted_.size() && awaited_bytes() == 0) break;
       const Nanos until = std::min(reader_.deadline, monotonic_now() + kLook);
-      for (const Stretch& stretch : arrivals_->wait(until)) hand_over(stretch);
+      for (const ReadChunk& chunk : arrivals_->wait(until)) hand_over(chunk);
     }
     for (size_t i = 0; i < next_; ++i) {
       if (!taken_[i]) reader_.take(i, Result::kMissed, {});
@@ -140,87 +140,87 @@ class DiskRead {
     while (next_ < wanted_.size() && awaited_bytes() < kReadWindow) {
       std::vector<Regions::Requests> requests(disks_.size());
       for (uint64_t bytes = 0; next_ < wanted_.size() && bytes < kStartedAtOnce;)
-        bytes += add_stretch(&requests[wanted_[next_].ref.disk]);
+        bytes += add_chunk(&requests[wanted_[next_].ref.disk]);
       for (size_t i = 0; i < disks_.size(); ++i) disks_.disk(i).start(std::move(requests[i]));
     }
   }
 
   // Adds the requests for the next block and its neighbours, and returns their bytes.
-  uint64_t add_stretch(Regions::Requests* requests) {
+  uint64_t add_chunk(Regions::Requests* requests) {
     const DiskFound& block = wanted_[next_];
     const auto target = prepare_next();
     if (!target) return 0;
     const Regions& disk = disks_.of(block.ref);
     const Regions::Source source = disk.source_of(block);
-    Stretch stretch{next_ - 1, next_, block.ref.disk, block.offset,
+    ReadChunk chunk{next_ - 1, next_, block.ref.disk, block.offset,
                     disk_aligned(block.record.length)};
     std::vector<std::span<uint8_t>> pieces;
     if (source.memory != nullptr) {
-      stretch.owner = source.memory;
-      stretch.bytes = source.memory->bytes().subspan(stretch.offset, stretch.length);
-      stretch.result = Result::kBuffered;
+      chunk.owner = source.memory;
+      chunk.bytes = source.memory->bytes().subspan(chunk.offset, chunk.length);
+      chunk.result = Result::kBuffered;
     } else if (source.offset) {
-      pieces = give_destination(*target, &stretch);
+      pieces = give_destination(*target, &chunk);
     }
-    stretch.from_disk = !pieces.empty();
+    chunk.from_disk = !pieces.empty();
     const auto awaited = std::make_shared<Arrivals::Awaited>(
-        Arrivals::Awaited{stretch, std::max<size_t>(1, pieces.size())});
+        Arrivals::Awaited{chunk, std::max<size_t>(1, pieces.size())});
     const auto done = [arrivals = arrivals_, awaited](int error) {
       arrivals->end_request(*awaited, error);
     };
-    uint64_t offset = source.offset.value_or(0) + stretch.offset;
+    uint64_t offset = source.offset.value_or(0) + chunk.offset;
     for (const auto piece : pieces) {
       requests->push_back({disk.file().descriptor(), false, offset, piece, done});
       offset += piece.size();
     }
     if (pieces.empty()) done(0);
-    in_flight_[stretch.disk] += stretch.length;
-    return stretch.length;
+    in_flight_[chunk.disk] += chunk.length;
+    return chunk.length;
   }
 
   // Returns the memory that the disk fills: the block's target, or else a buffer.
   std::vector<std::span<uint8_t>> give_destination(const TierReader::Target& target,
-                                                   Stretch* stretch) {
-    if (auto pieces = direct_pieces(target, stretch->length); !pieces.empty()) {
-      stretch->owner = target.owner;
-      stretch->result = Result::kInTarget;
+                                                   ReadChunk* chunk) {
+    if (auto pieces = direct_pieces(target, chunk->length); !pieces.empty()) {
+      chunk->owner = target.owner;
+      chunk->result = Result::kInTarget;
       return pieces;
     }
-    join_neighbours(stretch);
-    if (!landing_.give_memory(stretch)) return {};
-    stretch->result = Result::kBuffered;
-    return {stretch->bytes};
+    join_neighbours(chunk);
+    if (!landing_.give_memory(chunk)) return {};
+    chunk->result = Result::kBuffered;
+    return {chunk->bytes};
   }
 
   // A chain is evicted from its tail, so the next block may lie before this one.
-  void join_neighbours(Stretch* stretch) {
-    const DiskRef first = wanted_[stretch->first].ref;
-    for (; next_ < wanted_.size(); stretch->end = next_) {
+  void join_neighbours(ReadChunk* chunk) {
+    const DiskRef first = wanted_[chunk->first].ref;
+    for (; next_ < wanted_.size(); chunk->end = next_) {
       const DiskFound& block = wanted_[next_];
       const uint64_t length = disk_aligned(block.record.length);
-      const bool beside = block.ref.disk == first.disk && block.ref.region == first.region &&
-                          block.ref.life == first.life &&
-                          (block.offset == stretch->offset + stretch->length ||
-                           block.offset + length == stretch->offset);
-      if (!beside || stretch->length + length > kJoinedMax || !prepare_next()) return;
-      stretch->offset = std::min<uint64_t>(stretch->offset, block.offset);
-      stretch->length += length;
+      const bool beside =
+          block.ref.disk == first.disk && block.ref.region == first.region &&
+          block.ref.generation == first.generation &&
+          (block.offset == chunk->offset + chunk->length || block.offset + length == chunk->offset);
+      if (!beside || chunk->length + length > kJoinedMax || !prepare_next()) return;
+      chunk->offset = std::min<uint64_t>(chunk->offset, block.offset);
+      chunk->length += length;
     }
   }
 
-  void hand_over(const Stretch& stretch) {
-    Regions& disk = disks_.disk(stretch.disk);
-    in_flight_[stretch.disk] -= stretch.length;
-    if (stretch.from_disk) disk.count_read(stretch.length, stretch.error);
-    for (size_t i = stretch.first; i < stretch.end; ++i) {
+  void hand_over(const ReadChunk& chunk) {
+    Regions& disk = disks_.disk(chunk.disk);
+    in_flight_[chunk.disk] -= chunk.length;
+    if (chunk.from_disk) disk.count_read(chunk.length, chunk.error);
+    for (size_t i = chunk.first; i < chunk.end; ++i) {
       const DiskFound& block = wanted_[i];
-      Result result = stretch.error != 0 ? Result::kLost : stretch.result;
+      Result result = chunk.error != 0 ? Result::kLost : chunk.result;
       // A block that has left or moved meanwhile may have been overwritten.
-      if (stretch.from_disk && !disk.source_of(block).offset) result = Result::kMissed;
+      if (chunk.from_disk && !disk.source_of(block).offset) result = Result::kMissed;
       taken_[i] = true;
       reader_.take(i, result,
                    result == Result::kBuffered
-                       ? stretch.bytes.subspan(block.offset - stretch.offset, block.record.length)
+                       ? chunk.bytes.subspan(block.offset - chunk.offset, block.record.length)
                        : std::span<uint8_t>());
     }
   }

@@ -76,7 +76,7 @@ void DiskRegion::add(uint32_t position, const BlockRecord& record) {
   places[position] = {.key = record.key,
                       .space = record.space,
                       .used = record.used,
-                      .life = life,
+                      .generation = generation,
                       .part_bytes = record.part_bytes,
                       .version = record.version,
                       .length = static_cast<uint32_t>(record.length),
@@ -108,7 +108,7 @@ BlockRecord DiskRegion::record(const DiskPlace& place, bool with_parts) const {
 
 RegionTable DiskRegion::table(bool with_parts) const {
   RegionTable table;
-  table.life = written_life;
+  table.generation = written_generation;
   for (uint32_t position = 0; position < places.size(); ++position) {
     const DiskPlace& place = places[position];
     if (place.live() && place.fate != DiskPlace::Fate::kLeaving && is_written(place))

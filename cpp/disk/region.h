@@ -28,7 +28,7 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  uint64_t life = 0;  // The region had this life when the block came.
+  uint64_t generation = 0;  // The region had this life when the block came.
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
   uint32_t tail = 0, num_parts = 0, text_bytes = 0;
@@ -37,7 +37,7 @@ struct DiskPlace {
   bool kept : 1 = false;
   bool touched : 1 = false;  // The block was used after it came.
   Fate fate = Fate::kGone;
-  Standing standing = Standing::kLoose;
+  EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
 struct DiskRegion {
@@ -68,7 +68,7 @@ struct DiskRegion {
   // Takes room from the smallest gap that has it, and returns the new block's position.
   std::optional<uint32_t> reserve(uint64_t bytes);
   void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
-  bool is_written(const DiskPlace& place) const { return place.life <= written_life; }
+  bool is_written(const DiskPlace& place) const { return place.generation <= written_generation; }
   bool is_buffered(const DiskPlace& place) const {
     return memory != nullptr && (!is_written(place) || packed_for != 0);
   }
@@ -80,9 +80,10 @@ struct DiskRegion {
   RegionTable table(bool with_parts) const;  // It has the blocks that a restart is to find.
 
   State state = State::kReady;
-  uint64_t life = 0;          // Each filling begins a new life.
-  uint64_t written_life = 0;  // The disk has the blocks up to this life, which the journal names.
-  uint32_t live = 0;          // blocks
+  uint64_t generation = 0;  // Each filling begins a new life.
+  uint64_t written_generation =
+      0;              // The disk has the blocks up to this life, which the journal names.
+  uint32_t live = 0;  // blocks
   std::vector<DiskPlace> places;
   // One allocation for all blocks: a new thread's heap grows by a system call for each 4 KiB.
   std::string tails;

@@ -35,7 +35,7 @@ std::string RegionTable::encode() const {
   }
   std::string bytes;
   append_value(&bytes, kTableFormat);
-  append_value(&bytes, life);
+  append_value(&bytes, generation);
   append_value(&bytes, static_cast<uint32_t>(numbers.size()));
   append_value(&bytes, static_cast<uint32_t>(lines.size()));
   bytes += names + blocks;
@@ -53,7 +53,7 @@ bool RegionTable::decode(std::string_view bytes) {
   uint32_t format = 0;
   uint32_t num_spaces = 0;
   uint32_t num_lines = 0;
-  if (!reader.read(&format) || format != kTableFormat || !reader.read(&life) ||
+  if (!reader.read(&format) || format != kTableFormat || !reader.read(&generation) ||
       !reader.read(&num_spaces) || !reader.read(&num_lines))
     return false;
   for (uint32_t i = 0; i < num_spaces; ++i) {
@@ -77,7 +77,7 @@ bool RegionTable::decode(std::string_view bytes) {
 std::string RegionTable::encode_uses(const StampClock& clock) const {
   std::string bytes;
   append_value(&bytes, kTableFormat);
-  append_value(&bytes, life);
+  append_value(&bytes, generation);
   for (const auto& [position, offset, record] : lines) {
     const bool dated = clock.wall != 0 && record.used != 0;
     if (!dated && record.replicas == 1 && !record.kept) continue;
@@ -95,10 +95,11 @@ std::string RegionTable::encode_uses(const StampClock& clock) const {
 void RegionTable::decode_uses(std::string_view bytes, const StampClock& clock) {
   RecordReader reader(bytes);
   uint32_t format = 0, position = 0;
-  uint64_t of_life = 0, wall = 0;
+  uint64_t of_generation = 0, wall = 0;
   uint16_t depth = 0;
   uint8_t replicas = 0, kept = 0;
-  if (!reader.read(&format) || format != kTableFormat || !reader.read(&of_life) || of_life != life)
+  if (!reader.read(&format) || format != kTableFormat || !reader.read(&of_generation) ||
+      of_generation != generation)
     return;
   while (reader.read(&position) && reader.read(&wall) && reader.read(&depth) &&
          reader.read(&replicas) && reader.read(&kept)) {

@@ -22,7 +22,7 @@ struct RegionTable {
     uint32_t offset = 0;
     BlockRecord record;
   };
-  uint64_t life = 0;
+  uint64_t generation = 0;
   std::vector<Line> lines;
   std::deque<std::string> spaces;  // after decode(): what the records point to
 

@@ -24,7 +24,7 @@ void DisksCommon::follow(const PlanTerms& terms) {
   plan = terms;
 }
 
-std::optional<PlanTerms> DisksCommon::plan_in_force() {
+std::optional<PlanTerms> DisksCommon::plan_is_active() {
   const std::lock_guard lock(mutex);
   return !plans_ended.load() && monotonic_now() < plan.until ? std::optional(plan) : std::nullopt;
 }
@@ -103,7 +103,7 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
   Region& region = regions_[number];
   const auto position = region.reserve(disk_aligned(length));
   if (!position) return std::nullopt;
-  return Room{{region.life, number, *position, number_},
+  return Room{{region.generation, number, *position, number_},
               region.memory->bytes().subspan(region.places[*position].offset, length),
               region.memory};
 }
@@ -137,9 +137,9 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
     region.memory = common_->memories->take(file_->region_bytes());
     ready_.pop_front();
     set_room(number, 0);
-    if (region.life == 0) --num_unused_;
+    if (region.generation == 0) --num_unused_;
     region.state = State::kFilling;
-    region.life = ++common_->lives;
+    region.generation = ++common_->lives;
     region.gaps = std::move(gaps);
     region.next_position = 0;
     smallest_ = {block_bytes, smallest_[0]};
@@ -271,7 +271,7 @@ void Regions::start(Requests requests) {
 void Regions::written(const Writing& writing) {
   Region& region = regions_[writing.region];
   region.unwritten = std::vector<Region::Range>();
-  told_.notify_all();
+  reported_.notify_all();
   common_->want_work();
   if (writing.error != 0) {
     region.state = State::kLost;
@@ -280,7 +280,7 @@ void Regions::written(const Writing& writing) {
     return turn_off("a write failed", writing.error);
   }
   usage_.written_bytes += writing.started_bytes;
-  region.written_life = region.life;
+  region.written_generation = region.generation;
   region.memory.reset();
   --num_in_memory_;
   ++common_->catch_ups;
@@ -315,7 +315,7 @@ void Regions::end_filling() {
 void Regions::wait_written(Nanos deadline) {
   {
     std::unique_lock lock(mutex_);
-    told_.wait_until(lock, to_time_point(deadline), [this] {
+    reported_.wait_until(lock, to_time_point(deadline), [this] {
       return std::ranges::none_of(
           regions_, [](const Region& region) { return region.state == State::kWriting; });
     });
@@ -351,7 +351,7 @@ std::optional<DiskFound> Regions::find(DiskRef ref, const std::string* space,
   const Place* const found = place(ref);
   if (found == nullptr || (space != nullptr && found->space != space)) return std::nullopt;
   return DiskFound{ref, found->offset, regions_[ref.region].record(*found, with_parts),
-                   found->standing};
+                   found->eviction_class};
 }
 
 RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
@@ -361,19 +361,20 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
   const RecordUse before{found.used, found.length, found.replicas};
   regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
   found.touched = found.touched || used > found.used;
-  if (used > found.used) order_.retain({ref.region, ref.position}, used, found.standing);
+  if (used > found.used) order_.retain({ref.region, ref.position}, used, found.eviction_class);
   found.replicas = std::max(found.replicas, replicas);
   return before;
 }
 
-void Regions::judge(DiskRef ref, Standing standing) {
+void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const std::lock_guard lock(mutex_);
   const Place* const found = place(ref);
-  if (found == nullptr || found->standing == standing) return;
-  if (found->fate != Place::Fate::kRetained && standing == Standing::kUnwanted) {
-    regions_[ref.region].places[ref.position].standing = standing;  // It stays a victim.
+  if (found == nullptr || found->eviction_class == eviction_class) return;
+  if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
+    regions_[ref.region].places[ref.position].eviction_class =
+        eviction_class;  // It stays a victim.
   } else {
-    order_.retain({ref.region, ref.position}, found->used, standing);
+    order_.retain({ref.region, ref.position}, found->used, eviction_class);
   }
 }
 
@@ -383,8 +384,9 @@ void Regions::protect(DiskRef ref) {
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
   region.protected_until = common_->lives.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
-  if (const Place& named = region.places[ref.position]; named.standing == Standing::kUnwanted)
-    order_.retain({ref.region, ref.position}, named.used, Standing::kLoose);
+  if (const Place& named = region.places[ref.position];
+      named.eviction_class == EvictionClass::kEvictFirst)
+    order_.retain({ref.region, ref.position}, named.used, EvictionClass::kUnclassified);
 }
 
 void Regions::set_kept(DiskRef ref, bool kept) {
@@ -411,10 +413,10 @@ const Regions::Place* Regions::place(DiskRef ref) const {
   const Region& region = regions_[ref.region];
   if (ref.position >= region.places.size()) return nullptr;
   const Place& place = region.places[ref.position];
-  return place.live() && place.life == ref.life ? &place : nullptr;
+  return place.live() && place.generation == ref.generation ? &place : nullptr;
 }
 
-int64_t Regions::erase(DiskRef ref, bool told) {
+int64_t Regions::erase(DiskRef ref, bool reported) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return 0;
   Region& region = regions_[ref.region];
@@ -426,7 +428,7 @@ int64_t Regions::erase(DiskRef ref, bool told) {
   order_.erase({ref.region, ref.position});
   if (region.state == State::kKept && region.live == 0) {
     begin_leaving(ref.region);
-  } else if (!told && region.is_written(gone)) {
+  } else if (!reported && region.is_written(gone)) {
     note_removal(ref);
   }
   return length;
@@ -443,7 +445,7 @@ bool Regions::has_room_ahead() const {
 
 std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp in_use_since) {
   const std::lock_guard lock(mutex_);
-  const auto plan = common_->plan_in_force();
+  const auto plan = common_->plan_is_active();
   while (is_in_use_ && !has_room_ahead() && !is_packing_) {
     const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
     const auto chosen =
@@ -461,7 +463,7 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp
   if (region.forgotten_by > journaled_) return std::nullopt;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
     if (const Place& place = region.places[position]; region.loses(place))
-      leaving.blocks.push_back({place.life, leaving.region, position, number_});
+      leaving.blocks.push_back({place.generation, leaving.region, position, number_});
   }
   return leaving;
 }
@@ -496,7 +498,7 @@ void Regions::make_ready(uint32_t number) {
 void Regions::wake() {
   const std::lock_guard lock(mutex_);
   woken_ = true;
-  news_.notify_all();
+  batch_ready_.notify_all();
 }
 
 void Regions::add_usage(DiskUsage* all) const {

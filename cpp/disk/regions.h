@@ -46,7 +46,8 @@ inline constexpr uint32_t kStreamsMax = 16;  // Each fills a region of its own.
 
 // Where a block is, for as long as it is there.
 struct DiskRef {
-  uint64_t life = 0;  // of the region when the block came; it tells the blocks of a position apart
+  uint64_t generation =
+      0;  // of the region when the block came; it tells the blocks of a position apart
   uint32_t region = UINT32_MAX;
   uint32_t position : 24 = 0;
   uint32_t disk : 8 = 0;
@@ -57,7 +58,7 @@ struct DiskFound {
   DiskRef ref;
   uint32_t offset = 0;
   BlockRecord record;
-  Standing standing = Standing::kLoose;
+  EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
 // A line of the journal's table; without a value all that begin with the key go.
@@ -87,7 +88,7 @@ struct DisksCommon {
   void want_work();
   void wait_for_work(Nanos until);
   void follow(const PlanTerms& terms);
-  std::optional<PlanTerms> plan_in_force();
+  std::optional<PlanTerms> plan_is_active();
 
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
@@ -143,7 +144,7 @@ class Regions {
   std::optional<DiskFound> find(DiskRef ref, const std::string* space,
                                 bool with_parts = true) const;
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);  // It raises the record's two values.
-  void judge(DiskRef ref, Standing standing);
+  void classify(DiskRef ref, EvictionClass eviction_class);
   void protect(DiskRef ref);  // Its region is reused last, until a few others have been written.
   void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
   // The buffer of a block that is not written yet, or else where its region begins in the file.
@@ -159,7 +160,7 @@ class Regions {
 
   // ---- out
   // Returns the block's length, or 0. `told`: the journal knows by other words.
-  int64_t erase(DiskRef ref, bool told = false);
+  int64_t erase(DiskRef ref, bool reported = false);
   // The blocks that should leave a region: its victims, or those that could not be written.
   struct Leaving {
     uint32_t disk = 0;
@@ -179,11 +180,11 @@ class Regions {
   // ---- the journal
   // Waits for something to journal, until then; after wake() not at all. The regions that the
   // changes name are durable.
-  struct News {
+  struct JournalBatch {
     uint64_t number = 0;  // for journaled(), when the changes are on the disk
     std::vector<JournalChange> changes;
   };
-  News news(Nanos until);
+  JournalBatch next_batch(Nanos until);
   std::vector<std::string> words(Nanos until);  // the same, for what an operator should hear
   void say(std::string line);
   void journaled(uint64_t number);
@@ -319,8 +320,8 @@ class Regions {
   bool held_back_ = false;
   bool woken_ = false;
   DiskUsage usage_;
-  std::condition_variable news_;
-  std::condition_variable told_;  // the journal is further
+  std::condition_variable batch_ready_;
+  std::condition_variable reported_;  // the journal is further
 
   const std::unique_ptr<DiskQueue> queue_;  // last: its threads use the rest
 };

@@ -20,7 +20,7 @@ void Regions::turn_off(const std::string& why, int error) {
   words_.push_back("ssd off: " + why);
   if (error != 0) words_.back() += ": " + errno_text(error);
   common_->want_work();
-  news_.notify_all();
+  batch_ready_.notify_all();
 }
 
 // One failure is a bad spot, whose blocks are forgotten. Many are the disk's, which may come back.
@@ -79,7 +79,7 @@ void Regions::turn_on() {
   failed_reads_ = 0;
   ++common_->switches;
   common_->want_work();
-  news_.notify_all();
+  batch_ready_.notify_all();
 }
 
 void Regions::close() {

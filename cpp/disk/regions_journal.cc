@@ -25,7 +25,7 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
       removal != lines.end() && removal->first.starts_with(journal_key('x', region));
   for (RegionTable::Line& line : found->lines) {
     const bool removed =
-        removals && journal_number(lines, removal_key(region, line.position)) == found->life;
+        removals && journal_number(lines, removal_key(region, line.position)) == found->generation;
     line.record.space = removed ? nullptr : spaces[line.record.space];
   }
   std::erase_if(found->lines, [](const auto& line) { return line.record.space == nullptr; });
@@ -33,12 +33,12 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
 }
 
 // Adds the same bytes of the file to regions of another size.
-void cut_anew(uint64_t begin, RegionTable table, uint64_t to_bytes,
-              std::map<uint32_t, RegionTable>* cut) {
+void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
+               std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
     const uint64_t at = begin + line.offset;
     RegionTable& into = (*cut)[static_cast<uint32_t>(at / to_bytes)];
-    into.life = std::max(into.life, table.life);
+    into.generation = std::max(into.generation, table.generation);
     into.lines.push_back({static_cast<uint32_t>(into.lines.size()),
                           static_cast<uint32_t>(at % to_bytes), std::move(line.record)});
   }
@@ -72,7 +72,7 @@ void Regions::note_changed_uses() {
 
 void Regions::note_removal(DiskRef ref) {
   note_change(removal_key(ref.region, ref.position),
-              journal_text(regions_[ref.region].written_life), true);
+              journal_text(regions_[ref.region].written_generation), true);
 }
 
 void Regions::note_absence(uint32_t number) {
@@ -100,7 +100,7 @@ void Regions::note_change(std::string key, std::optional<std::string> value, boo
   if (!journal_ || left_out_) return;
   changes_.push_back({std::move(key), std::move(value)});
   if (going) going_ = taken_ + 1;
-  news_.notify_all();
+  batch_ready_.notify_all();
 }
 
 uint64_t Regions::note(std::string key, std::string value) {
@@ -119,38 +119,39 @@ void Regions::note_version(const std::string& digest, const std::atomic<uint32_t
   note_change("v" + digest, journal_text(version.load()), true);
 }
 
-Regions::News Regions::news(Nanos until) {
+Regions::JournalBatch Regions::next_batch(Nanos until) {
   std::unique_lock lock(mutex_);
-  news_.wait_until(lock, to_time_point(until), [this] { return woken_ || !changes_.empty(); });
-  News news;
-  if (changes_.empty()) return news;
-  news.changes = std::exchange(changes_, {});
-  news.number = ++taken_;
+  batch_ready_.wait_until(lock, to_time_point(until),
+                          [this] { return woken_ || !changes_.empty(); });
+  JournalBatch batch;
+  if (changes_.empty()) return batch;
+  batch.changes = std::exchange(changes_, {});
+  batch.number = ++taken_;
   taken_at_ = monotonic_now();
-  news.changes.push_back({"id", journal_text(file_->id())});
-  news.changes.push_back({"number", journal_text(news.number)});
-  if (!std::exchange(names_region_, false)) return news;
+  batch.changes.push_back({"id", journal_text(file_->id())});
+  batch.changes.push_back({"number", journal_text(batch.number)});
+  if (!std::exchange(names_region_, false)) return batch;
   lock.unlock();
   const int error = file_->sync();  // A write that has ended may still be in the disk's cache.
-  if (error == 0) return news;
-  for (JournalChange& change : news.changes) {
+  if (error == 0) return batch;
+  for (JournalChange& change : batch.changes) {
     if (change.key[0] == 'r') change.value.reset();
   }
   lock.lock();
   turn_off("what was written cannot be made durable", error);
-  return news;
+  return batch;
 }
 
 std::vector<std::string> Regions::words(Nanos until) {
   std::unique_lock lock(mutex_);
-  news_.wait_until(lock, to_time_point(until), [this] { return woken_ || !words_.empty(); });
+  batch_ready_.wait_until(lock, to_time_point(until), [this] { return woken_ || !words_.empty(); });
   return std::exchange(words_, {});
 }
 
 void Regions::say(std::string line) {
   const std::lock_guard lock(mutex_);
   words_.push_back(std::move(line));
-  news_.notify_all();
+  batch_ready_.notify_all();
 }
 
 void Regions::journaled(uint64_t number) {
@@ -164,7 +165,7 @@ void Regions::journaled(uint64_t number) {
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the number of the journal cannot be written", error);
   journaled_ = number;
-  told_.notify_all();
+  reported_.notify_all();
   common_->want_work();  // regions may leave now
 }
 
@@ -177,12 +178,12 @@ bool Regions::wait_journaled(Nanos deadline, bool all, const std::function<bool(
   const uint64_t wanted = all ? taken_ + (changes_.empty() ? 0 : 1) : going_;
   while (journaled_ < wanted && !journal_hangs() && monotonic_now() < deadline &&
          !(given_up && given_up()))
-    told_.wait_for(lock, kLookAtJournal);
+    reported_.wait_for(lock, kLookAtJournal);
   return journaled_ >= wanted;
 }
 
 void Regions::begin_empty(uint64_t last_number, bool new_id) {
-  const int error = new_id ? file_->begin_anew() : 0;
+  const int error = new_id ? file_->reinitialize() : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("its header cannot be written", error);
   count_from(last_number);
@@ -223,7 +224,7 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
     });
     restore_region(region, found);
     for (const RegionTable::Line& line : found.lines) {
-      const DiskRef ref{found.life, region, line.position, number_};
+      const DiskRef ref{found.generation, region, line.position, number_};
       if (!know(ref, line.record)) erase(ref);
     }
   };
@@ -236,7 +237,7 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
       const std::lock_guard lock(mutex_);
       note_absence(region);
     } else if (auto found = table_of(region, lines, space, common_->clock); found && cut.differs) {
-      cut_anew(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &anew);
+      cut_again(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &anew);
     } else if (found) {
       take(region, *found);
     }
@@ -249,7 +250,7 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
 // The region is built without the lock, so that several threads can restore one disk.
 void Regions::restore_region(uint32_t number, const RegionTable& table) {
   Region region;
-  region.life = region.written_life = table.life;
+  region.generation = region.written_generation = table.generation;
   size_t num_places = 0, tail_bytes = 0;
   uint64_t bytes = 0, smallest = file_->region_bytes();
   for (const RegionTable::Line& line : table.lines) {
@@ -265,7 +266,8 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
     region.add(line.position, line.record);
   }
   uint64_t lives = common_->lives.load();
-  while (lives < table.life && !common_->lives.compare_exchange_weak(lives, table.life)) {
+  while (lives < table.generation &&
+         !common_->lives.compare_exchange_weak(lives, table.generation)) {
   }
   const std::lock_guard lock(mutex_);
   set_room(number, 0);

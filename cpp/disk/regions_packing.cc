@@ -46,8 +46,9 @@ std::vector<DiskFound> Regions::blocks_to_pack(uint32_t number) const {
   if (region.packed_for == 0 || region.state != State::kLeaving) return blocks;
   for (uint32_t position = 0; position < region.places.size(); ++position) {
     if (const Place& place = region.places[position]; place.live())
-      blocks.push_back(
-          {{place.life, number, position, number_}, place.offset, region.record(place, false)});
+      blocks.push_back({{place.generation, number, position, number_},
+                        place.offset,
+                        region.record(place, false)});
   }
   std::ranges::sort(blocks, {}, &DiskFound::offset);
   return blocks;

@@ -15,7 +15,7 @@ constexpr uint64_t kVictimRegions =
 constexpr unsigned kRegionsTried = 16;
 
 // An older journal may lack the last uses. Such blocks go first, in the order of their writing.
-Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used : place.life; }
+Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used : place.generation; }
 
 }  // namespace
 
@@ -33,7 +33,7 @@ class ReuseOrder::NextVictims {
   Block next() const { return order_.heaps_.at(tops_.begin()->second).front().block; }
   bool next_is_wanted() const {
     const auto& [rank, key] = *tops_.begin();
-    return plan_ && rank.first == Turn::kByAge && key.second == Standing::kWanted;
+    return plan_ && rank.first == Turn::kByAge && key.second == EvictionClass::kRetain;
   }
   void take() {
     order_.with_victims_.emplace(tops_.begin()->second.first, next().region);
@@ -43,11 +43,12 @@ class ReuseOrder::NextVictims {
   }
 
  private:
-  enum class Turn : uint8_t { kOverdue, kUnwanted, kByAge };
-  Turn turn_of(Standing standing, Stamp stamp) const {
+  enum class Turn : uint8_t { kOverdue, kEvictFirst, kByAge };
+  Turn turn_of(EvictionClass eviction_class, Stamp stamp) const {
     if (!plan_) return Turn::kByAge;
-    if (standing == Standing::kUnwanted) return Turn::kUnwanted;
-    const Stamp due = standing == Standing::kWanted ? plan_->wanted_since : plan_->horizon;
+    if (eviction_class == EvictionClass::kEvictFirst) return Turn::kEvictFirst;
+    const Stamp due =
+        eviction_class == EvictionClass::kRetain ? plan_->retained_since : plan_->horizon;
     return stamp < due ? Turn::kOverdue : Turn::kByAge;
   }
   void enter(const HeapKey& key, const Heap& heap) {
@@ -87,7 +88,7 @@ void ReuseOrder::sift(Heap& heap, size_t index, Aged moved) {
 void ReuseOrder::add(Block block) {
   DiskPlace& place = place_of(block);
   try {
-    const auto [at, is_new] = heaps_.try_emplace({place.space, place.standing}, 1);
+    const auto [at, is_new] = heaps_.try_emplace({place.space, place.eviction_class}, 1);
     if (!is_new) at->second.emplace_back();
     sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
     place.fate = Fate::kRetained;
@@ -98,7 +99,7 @@ void ReuseOrder::add(Block block) {
 }
 
 void ReuseOrder::leave_heap(const DiskPlace& place) {
-  const auto at = heaps_.find({place.space, place.standing});
+  const auto at = heaps_.find({place.space, place.eviction_class});
   Heap& heap = at->second;
   const Aged last = heap.back();
   heap.pop_back();
@@ -106,13 +107,13 @@ void ReuseOrder::leave_heap(const DiskPlace& place) {
   if (heap.empty()) heaps_.erase(at);
 }
 
-void ReuseOrder::retain(Block block, Stamp used, Standing standing) {
+void ReuseOrder::retain(Block block, Stamp used, EvictionClass eviction_class) {
   DiskPlace& place = place_of(block);
   if (place.fate == Fate::kRetained) leave_heap(place);
   if (place.fate == Fate::kVictim) add_reclaimable(block.region, -int64_t{place.disk_bytes()});
   if (place.fate == Fate::kLeaving) regions_[block.region].has_spared = true;
   place.used = used;
-  place.standing = standing;
+  place.eviction_class = eviction_class;
   add(block);
 }
 
@@ -140,7 +141,7 @@ Stamp ReuseOrder::oldest_use() const {
 void ReuseOrder::set_rank(uint32_t region, bool offered, uint64_t reclaimable_bytes) {
   auto rank = ranks_.extract(rank_of_[region]);
   reclaimable_bytes_ += reclaimable_bytes - rank.value().reclaimable_bytes;
-  rank.value() = {offered, reclaimable_bytes, regions_[region].life, region};
+  rank.value() = {offered, reclaimable_bytes, regions_[region].generation, region};
   rank_of_[region] = ranks_.insert(std::move(rank)).position;
 }
 

@@ -33,7 +33,7 @@ class ReuseOrder {
   };
   void add(Block block);
   void retain(Block block, Stamp used,
-              Standing standing);  // The block gets this stamp and standing.
+              EvictionClass eviction_class);  // The block gets this stamp and standing.
   void erase(Block block);
   // Only a region that is offered is chosen. `reclaimable_bytes` are those of its victims and gaps.
   void offer(uint32_t region, uint64_t reclaimable_bytes);
@@ -61,16 +61,16 @@ class ReuseOrder {
     Block block;
   };
   using Heap = std::deque<Aged>;
-  using HeapKey = std::pair<const std::string*, Standing>;
+  using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
   // Regions sort by this: the offered ones first, then the most reclaimable, then the oldest.
   struct Rank {
     bool offered = false;
-    uint64_t reclaimable_bytes = 0, life = 0;
+    uint64_t reclaimable_bytes = 0, generation = 0;
     uint32_t region = 0;
     bool operator<(const Rank& other) const {
-      return std::tie(other.offered, other.reclaimable_bytes, life, region) <
-             std::tie(offered, reclaimable_bytes, other.life, other.region);
+      return std::tie(other.offered, other.reclaimable_bytes, generation, region) <
+             std::tie(offered, reclaimable_bytes, other.generation, other.region);
     }
   };
 

@@ -14,7 +14,7 @@ class EvictionOrder {
   EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
   // The lists of a node that takes plans (planned_order.h).
-  static constexpr unsigned kLoose = 0, kJudged = 1, kAwaited = 2;
+  static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
   Stamp awaited_since() const;  // A handover that was last used before this is over.
 
   // ---- what the table calls

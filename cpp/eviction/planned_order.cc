@@ -17,12 +17,12 @@ void PlannedOrder::exempt(const LockedStripe& stripe, uint32_t id, Exemption exe
   if (!on_) return;
   marks_[stripe][id].exemption = exemption;
   if (exemption != Exemption::kHandover) return;
-  set_unwanted(stripe, id, false);
+  set_evict_first(stripe, id, false);
   order_.move(stripe, id, kAwaited, 0);
 }
 
 void PlannedOrder::erase(const LockedStripe& stripe, uint32_t id) {
-  if (on_) set_unwanted(stripe, id, false);
+  if (on_) set_evict_first(stripe, id, false);
 }
 
 void PlannedOrder::read(const LockedStripe& stripe, uint32_t id) {
@@ -30,7 +30,7 @@ void PlannedOrder::read(const LockedStripe& stripe, uint32_t id) {
   Mark& mark = marks_[stripe][id];
   const bool awaited = mark.exemption == Exemption::kHandover;
   if (awaited) mark.exemption = Exemption::kNone;
-  if (awaited || mark.unwanted || mark.deferred) make_loose(stripe, id);
+  if (awaited || mark.evict_first || mark.deferred) unclassify(stripe, id);
 }
 
 void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
@@ -42,16 +42,16 @@ void PlannedOrder::hand_over(KeySpan keys, const Namespace& space) {
   }
 }
 
-void PlannedOrder::make_loose(const LockedStripe& stripe, uint32_t id) {
-  set_unwanted(stripe, id, false);
-  order_.move(stripe, id, kLoose, 0);
+void PlannedOrder::unclassify(const LockedStripe& stripe, uint32_t id) {
+  set_evict_first(stripe, id, false);
+  order_.move(stripe, id, kUnclassified, 0);
 }
 
-void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted) {
+void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool evict_first) {
   Mark& mark = marks_[stripe][id];
-  if (!unwanted) mark.deferred = false;
-  if (mark.unwanted == unwanted || mark.deferred) return;
-  if (unwanted) {
+  if (!evict_first) mark.deferred = false;
+  if (mark.evict_first == evict_first || mark.deferred) return;
+  if (evict_first) {
     const std::lock_guard lock(mutex_);
     const uint64_t put = grace_.next() - ((grace_.next() - mark.put) & kPutMask);
     if (grace_.covers(put)) {
@@ -60,14 +60,15 @@ void PlannedOrder::set_unwanted(const LockedStripe& stripe, uint32_t id, bool un
       return;
     }
     const Tenant& tenant = quotas_.tenant_of(stripe, id);
-    unwanted_[tenant.dram.has_quota() ? &tenant : nullptr].emplace(++last_place_, stripe->ref(id));
+    evict_first_[tenant.dram.has_quota() ? &tenant : nullptr].emplace(++last_place_,
+                                                                      stripe->ref(id));
     mark.place = last_place_;
   } else {
     dequeue(stripe, id);
   }
-  mark.unwanted = unwanted;
+  mark.evict_first = evict_first;
   const uint64_t bytes = shape_bytes(shape_of(stripe->header(id).length));
-  unwanted_bytes_.fetch_add(unwanted ? bytes : -bytes, std::memory_order_relaxed);
+  evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
 // Its tenant may have got or lost a quota meanwhile.
@@ -75,10 +76,10 @@ void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
        {&quotas_.tenant_of(stripe, id), static_cast<Tenant*>(nullptr)}) {
-    const auto at = unwanted_.find(tenant);
-    if (at == unwanted_.end()) continue;
+    const auto at = evict_first_.find(tenant);
+    if (at == evict_first_.end()) continue;
     at->second.erase({marks_[stripe][id].place, stripe->ref(id)});
-    if (at->second.empty()) unwanted_.erase(at);
+    if (at->second.empty()) evict_first_.erase(at);
   }
 }
 
@@ -88,7 +89,7 @@ void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
   if (!on_) return;
   Mark& mark = marks_[stripe][id];
   mark.put = next_put_.load() & kPutMask;
-  if (mark.unwanted) judge_again(stripe, id);
+  if (mark.evict_first) reclassify(stripe, id);
 }
 
 void PlannedOrder::protect_head(const LockedStripe& stripe, uint32_t id) {
@@ -127,15 +128,15 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
     const LockedEntry found = stripes_.lock_entry(ref);
     Mark& mark = marks_[found.stripe][found.id];
     mark.in_grace = false;
-    if (mark.deferred) judge_again(found.stripe, found.id);
+    if (mark.deferred) reclassify(found.stripe, found.id);
   }
 }
 
 // Makes a block that the plan does not want deferred or unwanted, as its grace says now.
-void PlannedOrder::judge_again(const LockedStripe& stripe, uint32_t id) {
-  set_unwanted(stripe, id, false);
+void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
+  set_evict_first(stripe, id, false);
   try {
-    set_unwanted(stripe, id, true);
+    set_evict_first(stripe, id, true);
   } catch (const std::bad_alloc&) {
     return;  // As when a verdict is lost, the block goes by its age.
   }
@@ -148,41 +149,42 @@ PlanTerms PlannedOrder::renew(const wire::EvictionPlan& plan, Nanos now) {
     advance_grace(0, BatchClock::at(now));
   const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
   const Nanos oldest = later(timing.relay_delay, plan.oldest);
-  const PlanTerms terms{plan.in_force ? now + timing.plan_life : 0, before(plan.horizon),
+  const PlanTerms terms{plan.is_active ? now + timing.plan_ttl : 0, before(plan.horizon),
                         before(oldest)};
-  overdue_before_[kLoose].store(terms.horizon, std::memory_order_relaxed);
-  overdue_before_[kJudged].store(terms.wanted_since, std::memory_order_relaxed);
-  until_.store(plan.in_force ? BatchClock::at(terms.until) : 0, std::memory_order_relaxed);
+  overdue_before_[kUnclassified].store(terms.horizon, std::memory_order_relaxed);
+  overdue_before_[kClassified].store(terms.retained_since, std::memory_order_relaxed);
+  until_.store(plan.is_active ? BatchClock::at(terms.until) : 0, std::memory_order_relaxed);
   gain_ppm_.store(plan.gain_ppm, std::memory_order_relaxed);
   return terms;
 }
 
-void PlannedOrder::judge(const LockedStripe& stripe, uint32_t id, bool wanted, Stamp now) {
+void PlannedOrder::classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now) {
   const Stamp stamp = order_.stamp_of(stripe, id);
   const Exemption exemption = marks_[stripe][id].exemption;
   if (exemption == Exemption::kUnchained ||
       (exemption == Exemption::kHandover && stamp >= order_.awaited_since()))
     return;
-  set_unwanted(stripe, id, !wanted);
+  set_evict_first(stripe, id, !retain);
   const bool is_recent = (stamp >> kDepthBits) + kRecent > now >> kDepthBits;
-  if (wanted) order_.move(stripe, id, kJudged, is_recent ? 0 : now);
+  if (retain) order_.move(stripe, id, kClassified, is_recent ? 0 : now);
 }
 
-Standing PlannedOrder::standing(const LockedStripe& stripe, uint32_t id) const {
-  if (!on_ || marks_[stripe][id].deferred) return Standing::kLoose;
-  if (marks_[stripe][id].unwanted) return Standing::kUnwanted;
-  return order_.policy(stripe).list_number(id) == kJudged ? Standing::kWanted : Standing::kLoose;
+EvictionClass PlannedOrder::eviction_class(const LockedStripe& stripe, uint32_t id) const {
+  if (!on_ || marks_[stripe][id].deferred) return EvictionClass::kUnclassified;
+  if (marks_[stripe][id].evict_first) return EvictionClass::kEvictFirst;
+  return order_.policy(stripe).list_number(id) == kClassified ? EvictionClass::kRetain
+                                                              : EvictionClass::kUnclassified;
 }
 
 // ---- who goes ----------------------------------------------------------------------------------
 
 PlannedOrder::Overdue PlannedOrder::overdue() const {
   Overdue oldest;
-  const Stamp before[] = {horizon(), overdue_before_[kJudged].load(std::memory_order_relaxed),
+  const Stamp before[] = {horizon(), overdue_before_[kClassified].load(std::memory_order_relaxed),
                           std::min(horizon(), order_.awaited_since())};
   for (SizeClass size_class = 0; size_class <= kLargeClass; ++size_class) {
     if (!order_.has_blocks(size_class)) continue;
-    for (const unsigned list : {kLoose, kJudged, kAwaited}) {
+    for (const unsigned list : {kUnclassified, kClassified, kAwaited}) {
       const EvictionOrder::Victim first = order_.oldest_in(size_class, list);
       if (first.stamp < std::min(oldest.victim.stamp, before[list])) oldest = {size_class, first};
     }
@@ -191,14 +193,14 @@ PlannedOrder::Overdue PlannedOrder::overdue() const {
 }
 
 bool PlannedOrder::decides() const {
-  return in_force(clock_.current()) && oldest_overdue() > order_.oldest_stamp();
+  return is_active(clock_.current()) && oldest_overdue() > order_.oldest_stamp();
 }
 
 bool PlannedOrder::spares(const LockedStripe& stripe, uint32_t id) const {
   const Stamp stamp = order_.stamp_of(stripe, id);
   if (order_.policy(stripe).list_number(id) == kAwaited) return stamp >= order_.awaited_since();
-  return standing(stripe, id) == Standing::kWanted &&
-         stamp >= overdue_before_[kJudged].load(std::memory_order_relaxed);
+  return eviction_class(stripe, id) == EvictionClass::kRetain &&
+         stamp >= overdue_before_[kClassified].load(std::memory_order_relaxed);
 }
 
 std::optional<LockedEntry> PlannedOrder::first_overdue() {
@@ -210,12 +212,12 @@ std::optional<LockedEntry> PlannedOrder::first_overdue() {
   return std::nullopt;
 }
 
-std::optional<LockedEntry> PlannedOrder::first_unwanted(const Tenant* tenant) {
+std::optional<LockedEntry> PlannedOrder::next_to_evict_first(const Tenant* tenant) {
   while (true) {
     std::optional<std::pair<uint32_t, EntryRef>> first;
     std::unique_lock lock(mutex_);
-    auto [at, end] = tenant == nullptr ? std::pair(unwanted_.begin(), unwanted_.end())
-                                       : unwanted_.equal_range(tenant);
+    auto [at, end] = tenant == nullptr ? std::pair(evict_first_.begin(), evict_first_.end())
+                                       : evict_first_.equal_range(tenant);
     for (; at != end; ++at) {
       if (!at->second.empty() && (!first || *at->second.begin() < *first))
         first = *at->second.begin();
@@ -224,9 +226,9 @@ std::optional<LockedEntry> PlannedOrder::first_unwanted(const Tenant* tenant) {
     if (!first) return std::nullopt;
     LockedEntry found = stripes_.lock_entry(first->second);
     const Mark& mark = marks_[found.stripe][found.id];
-    if (!mark.unwanted || mark.place != first->first) continue;
+    if (!mark.evict_first || mark.place != first->first) continue;
     if (!found.stripe->entry(found.id).busy()) return found;
-    make_loose(found.stripe, found.id);
+    unclassify(found.stripe, found.id);
   }
 }
 
@@ -235,10 +237,10 @@ std::string PlannedOrder::audit() const {
   uint64_t bytes = 0;
   stripes_.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry&) {
-      if (marks_[stripe][id].unwanted) bytes += shape_bytes(shape_of(stripe->header(id).length));
+      if (marks_[stripe][id].evict_first) bytes += shape_bytes(shape_of(stripe->header(id).length));
     });
   });
-  return bytes == unwanted_bytes() ? "" : "unwanted blocks are miscounted";
+  return bytes == evict_first_bytes() ? "" : "unwanted blocks are miscounted";
 }
 
 }  // namespace kvstore

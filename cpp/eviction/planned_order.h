@@ -54,38 +54,40 @@ class PlannedOrder {
 
   // REQUIRES (all): no stripe is locked.
   void end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes);
-  void hand_over(KeySpan keys, const Namespace& space);        // A prefill engine has used them.
-  PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);  // It leaves the verdicts to judge().
+  void hand_over(KeySpan keys, const Namespace& space);  // A prefill engine has used them.
+  PlanTerms renew(const wire::EvictionPlan& plan,
+                  Nanos now);  // It leaves the verdicts to classify().
 
   // ---- verdicts
   // A wanted block that was last used long before counts as used `now`.
-  void judge(const LockedStripe& stripe, uint32_t id, bool wanted, Stamp now);
-  Standing standing(const LockedStripe& stripe, uint32_t id) const;
+  void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
+  EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
   // A node's own plan is renewed by the next call, so it does not lapse in between.
-  bool is_followed(Nanos now) const { return in_force(clock_.timed() ? BatchClock::at(now) : 0); }
+  bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
   // ---- who goes
-  bool in_force(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
+  bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
   // Whether the plan changes who goes next. It does not while the oldest block is overdue.
   bool decides() const;
   Stamp oldest_overdue() const { return overdue().victim.stamp; }  // or kNoStamp
-  Stamp horizon() const { return overdue_before_[kLoose].load(std::memory_order_relaxed); }
-  uint64_t unwanted_bytes() const { return unwanted_bytes_.load(std::memory_order_relaxed); }
+  Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
+  uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
   bool spares(const LockedStripe& stripe, uint32_t id) const;  // however old it is
   // These two return an idle block of any size. The second one takes a tenant, or null for any.
   std::optional<LockedEntry> first_overdue();
-  std::optional<LockedEntry> first_unwanted(const Tenant* tenant);
+  std::optional<LockedEntry> next_to_evict_first(const Tenant* tenant);
   std::string audit() const;
 
  private:
-  static constexpr unsigned kLoose = EvictionOrder::kLoose, kJudged = EvictionOrder::kJudged,
+  static constexpr unsigned kUnclassified = EvictionOrder::kUnclassified,
+                            kClassified = EvictionOrder::kClassified,
                             kAwaited = EvictionOrder::kAwaited;
   static constexpr unsigned kPutBits = 26;
   static constexpr uint64_t kPutMask = (1U << kPutBits) - 1;
   struct Mark {
     Exemption exemption : 2 = Exemption::kNone;
-    bool unwanted : 1 = false;
+    bool evict_first : 1 = false;
     bool deferred : 1 = false;
     bool in_grace : 1 = false;    // Its entry is held by grace_, perhaps from an earlier block.
     uint32_t put : kPutBits = 0;  // the low bits of the put whose grace it has
@@ -97,10 +99,10 @@ class PlannedOrder {
   };
   Overdue overdue() const;
   void dequeue(const LockedStripe& stripe, uint32_t id);
-  void make_loose(const LockedStripe& stripe, uint32_t id);
-  void set_unwanted(const LockedStripe& stripe, uint32_t id, bool unwanted);
+  void unclassify(const LockedStripe& stripe, uint32_t id);
+  void set_evict_first(const LockedStripe& stripe, uint32_t id, bool evict_first);
   void advance_grace(uint64_t put_bytes, uint64_t batch);
-  void judge_again(const LockedStripe& stripe, uint32_t id);
+  void reclassify(const LockedStripe& stripe, uint32_t id);
 
   const bool on_;
   const Stripes& stripes_;
@@ -111,11 +113,11 @@ class PlannedOrder {
   PerStripe<std::vector<Mark>> marks_;                  // by id
   std::atomic<uint64_t> until_{0};                      // the batch at which the last plan ends
   std::array<std::atomic<Stamp>, 2> overdue_before_{};  // by list
-  std::atomic<uint64_t> unwanted_bytes_{0};
+  std::atomic<uint64_t> evict_first_bytes_{0};
   std::atomic<int64_t> gain_ppm_{0};
   std::mutex mutex_;  // It guards the next three.
   // The unwanted blocks in the order of their verdicts, by tenant; null has those without a quota.
-  std::map<const Tenant*, std::set<std::pair<uint32_t, EntryRef>>> unwanted_;
+  std::map<const Tenant*, std::set<std::pair<uint32_t, EntryRef>>> evict_first_;
   uint32_t last_place_ = 0;
   Grace grace_;
   std::atomic<uint64_t> next_put_{grace_.next()};

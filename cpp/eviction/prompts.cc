@@ -29,9 +29,9 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
 size_t num_shards(const BlockKey& key) { return Plan::is_shard(key) ? world_size_of(key) : 1; }
 
 wire::EvictionPlan terms_of(const Plan& plan, Nanos now) {
-  wire::EvictionPlan terms{{}, plan.in_force()};
+  wire::EvictionPlan terms{{}, plan.is_active()};
   terms.gain_ppm = std::llround(plan.gain() * 1e6);
-  if (!terms.in_force) return terms;
+  if (!terms.is_active) return terms;
   terms.horizon = std::max<Nanos>(0, now - plan.horizon());
   terms.oldest = std::max<Nanos>(0, now - plan.oldest_use());
   return terms;

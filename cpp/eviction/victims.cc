@@ -11,7 +11,7 @@ constexpr uint64_t kStealAgeRatio = 2;
 
 std::optional<LockedEntry> Victims::next(const Query& query) {
   if (query.size_class) return oldest(*query.size_class, query.limit);
-  if (planned_.in_force(clock_.current())) {
+  if (planned_.is_active(clock_.current())) {
     if (auto found = given_up(query); found || query.spares_wanted) return found;
   }
   return query.tenant == nullptr ? std::nullopt : quotas_.oldest(*query.tenant, query.limit);
@@ -32,7 +32,7 @@ std::optional<LockedEntry> Victims::given_up(const Query& query) {
     if (overdue >= query.limit) return std::nullopt;
     if (auto found = planned_.first_overdue()) return found;
   }
-  return planned_.first_unwanted(query.tenant);
+  return planned_.next_to_evict_first(query.tenant);
 }
 
 std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
@@ -94,7 +94,7 @@ std::optional<Victims::AgedFrame> Victims::oldest_frame(SizeClass own, Stamp lim
 
 Stamp Victims::next_stamp(uint64_t batch) const {
   const Stamp in_excess = quotas_.oldest_in_excess();
-  if (!planned_.in_force(batch)) return in_excess != kNoStamp ? in_excess : order_.oldest_stamp();
+  if (!planned_.is_active(batch)) return in_excess != kNoStamp ? in_excess : order_.oldest_stamp();
   return std::min(in_excess != kNoStamp ? kNoStamp : planned_.oldest_overdue(), planned_.horizon());
 }
 

@@ -43,11 +43,11 @@ class Victims {
   }
 
   // ---- by the adaptive policy's plan
-  bool plan_is_active() const { return planned_.in_force(clock_.current()); }
+  bool plan_is_active() const { return planned_.is_active(clock_.current()); }
   bool plan_decides() const { return planned_.decides(); }
-  uint64_t unwanted_bytes() const { return planned_.unwanted_bytes(); }
+  uint64_t evict_first_bytes() const { return planned_.evict_first_bytes(); }
   bool is_given_up(const LockedStripe& stripe, uint32_t id) const {
-    return plan_is_active() && planned_.standing(stripe, id) == Standing::kUnwanted;
+    return plan_is_active() && planned_.eviction_class(stripe, id) == EvictionClass::kEvictFirst;
   }
 
   // ---- by size and by frame

@@ -11,7 +11,7 @@ namespace {
 
 bool find_all(void* library, CudaDriver* driver) {
   find_symbol(library, "cuMemcpyBatchAsync", &driver->copy_batch);
-  find_symbol(library, "cuFlushGPUDirectRDMAWrites", &driver->see_card);
+  find_symbol(library, "cuFlushGPUDirectRDMAWrites", &driver->flush_rdma_writes);
   return find_symbol(library, "cuInit", &driver->init) &&
          find_symbol(library, "cuDriverGetVersion", &driver->version) &&
          find_symbol(library, "cuGetErrorString", &driver->error_text) &&

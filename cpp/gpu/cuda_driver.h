@@ -65,7 +65,7 @@ struct CudaDriver {
                 void** arguments, void** extra);
   int (*bus_id)(char* text, int bytes, int device);
   // Drivers since CUDA 11.3; else null.
-  int (*see_card)(int target, int scope);
+  int (*flush_rdma_writes)(int target, int scope);
   // Drivers since CUDA 12.8; else null.
   int (*copy_batch)(uint64_t* targets, uint64_t* sources, size_t* sizes, size_t count,
                     cuda::CopyAttributes* attributes, size_t* firsts, size_t num_attributes,

@@ -8,7 +8,7 @@
 #include <string_view>
 #include <utility>
 
-#include "gpu/lane.h"
+#include "gpu/device_stream.h"
 #include "gpu/self_test.h"
 #include "values/notices.h"
 
@@ -204,16 +204,16 @@ std::string Device::describe(const std::string& direct) const {
   return "staged, with a copy by the CPU (" + paths_.why_staged + ")";
 }
 
-std::unique_ptr<DeviceMark> Device::mark(uintptr_t stream, std::string* error) const {
+std::unique_ptr<DeviceEvent> Device::record_event(uintptr_t stream, std::string* error) const {
   const Current current(*this);
   void* event = nullptr;
   if (!current.entered(error) ||
       !driver_.worked(driver_.create_event(&event, cuda::kDisableTiming), "make an event", error)) {
     return nullptr;
   }
-  auto mark = std::make_unique<DeviceMark>(*this, event);
+  auto marker = std::make_unique<DeviceEvent>(*this, event);
   const int recorded = driver_.record(event, reinterpret_cast<void*>(stream));
-  return driver_.worked(recorded, "mark the stream of this memory", error) ? std::move(mark)
+  return driver_.worked(recorded, "mark the stream of this memory", error) ? std::move(marker)
                                                                            : nullptr;
 }
 
@@ -243,33 +243,33 @@ std::unique_ptr<HostPin> Device::pin(std::span<uint8_t> memory, std::string* err
   return nullptr;
 }
 
-bool Device::see_card(std::string* error) const {
+bool Device::flush_rdma_writes(std::string* error) const {
   const Current current(*this);
-  if (driver_.see_card == nullptr) {
+  if (driver_.flush_rdma_writes == nullptr) {
     *error = "this CUDA driver cannot wait for what a NIC has written";
     return false;
   }
   return current.entered(error) &&
-         driver_.worked(driver_.see_card(cuda::kThisContext, cuda::kForItsWork),
+         driver_.worked(driver_.flush_rdma_writes(cuda::kThisContext, cuda::kForItsWork),
                         "wait for what a NIC has written", error);
 }
 
-std::unique_ptr<DeviceLane> Device::take_lane(std::string* error) const {
+std::unique_ptr<DeviceStream> Device::take_stream(std::string* error) const {
   if (!prepare(error)) return nullptr;
   {
     const std::lock_guard lock(mutex_);
     if (!idle_.empty()) {
-      auto lane = std::move(idle_.back());
+      auto stream = std::move(idle_.back());
       idle_.pop_back();
-      return lane;
+      return stream;
     }
   }
-  return DeviceLane::open(*this, paths_, error);
+  return DeviceStream::open(*this, paths_, error);
 }
 
-void Device::give_lane(std::unique_ptr<DeviceLane> lane) const {
+void Device::give_stream(std::unique_ptr<DeviceStream> stream) const {
   const std::lock_guard lock(mutex_);
-  idle_.push_back(std::move(lane));
+  idle_.push_back(std::move(stream));
 }
 
 Copier& Device::checkers() const {
@@ -290,12 +290,12 @@ HostPin::~HostPin() {
   device_.driver().unregister_host(memory_);
 }
 
-DeviceMark::~DeviceMark() {
+DeviceEvent::~DeviceEvent() {
   const Device::Current current(device_);
   device_.driver().destroy_event(event_);
 }
 
-bool DeviceMark::done(std::string* error) const {
+bool DeviceEvent::done(std::string* error) const {
   const Device::Current current(device_);
   const int result = device_.driver().query(event_);
   return result != cuda::kNotReady &&

@@ -1,6 +1,6 @@
 // GPUs and their memory. This is the folder's entry point.
 //   cuda_driver.h     the driver's functions, found at run time
-//   lane.h            a stream of ours, which moves blocks by DMA or by the kernel
+//   device_stream.h            a stream of ours, which moves blocks by DMA or by the kernel
 //   gather_scatter.h  the kernel; move_table.h makes its input
 //   packing.h         how the CPU reorders blocks where the kernel is not used
 //   pool_pin.h        pins a pool in the background
@@ -43,15 +43,15 @@ DeviceReport report_devices();
 unsigned checking_threads(const HostLimits& host, unsigned gpus);
 
 class Device;
-class DeviceLane;
+class DeviceStream;
 
 // A point in a stream: everything that it was given before.
-class DeviceMark {
+class DeviceEvent {
  public:
-  DeviceMark(const Device& device, void* event) : device_(device), event_(event) {}
-  ~DeviceMark();
-  DeviceMark(const DeviceMark&) = delete;
-  DeviceMark& operator=(const DeviceMark&) = delete;
+  DeviceEvent(const Device& device, void* event) : device_(device), event_(event) {}
+  ~DeviceEvent();
+  DeviceEvent(const DeviceEvent&) = delete;
+  DeviceEvent& operator=(const DeviceEvent&) = delete;
   // Whether the device has got there. Sets `error` where it never will.
   bool done(std::string* error) const;
 
@@ -147,16 +147,16 @@ class Device {
   std::string bus_id() const;  // as sysfs has it, or empty
   const CudaDriver& driver() const { return driver_; }
   // `stream`: CUDA's handle, or 1 and 2 for its default streams. These three return null, with why.
-  std::unique_ptr<DeviceMark> mark(uintptr_t stream, std::string* error) const;
+  std::unique_ptr<DeviceEvent> record_event(uintptr_t stream, std::string* error) const;
   std::unique_ptr<DeviceMemory> allocate(uint64_t bytes, std::string* error) const;
   std::unique_ptr<HostPin> pin(std::span<uint8_t> memory, std::string* error) const;
   // What NICs have written to this device is there for work that begins now. False, with why.
-  bool see_card(std::string* error) const;
+  bool flush_rdma_writes(std::string* error) const;
 
   // A lane for one thread. Null, with why. Given back, it stays for the next: page-locking is slow,
   // and freeing waits for the engine's streams.
-  std::unique_ptr<DeviceLane> take_lane(std::string* error) const;
-  void give_lane(std::unique_ptr<DeviceLane> lane) const;
+  std::unique_ptr<DeviceStream> take_stream(std::string* error) const;
+  void give_stream(std::unique_ptr<DeviceStream> stream) const;
   // Its threads checksum what the GPU moves; one core cannot keep up with PCIe.
   Copier& checkers() const;
   std::atomic<uint32_t>& calls_running() const { return calls_running_; }
@@ -177,7 +177,7 @@ class Device {
 
   mutable std::mutex mutex_;
   // Guarded by mutex_.
-  mutable std::vector<std::unique_ptr<DeviceLane>> idle_;
+  mutable std::vector<std::unique_ptr<DeviceStream>> idle_;
   mutable std::unique_ptr<Copier> checkers_;
 };
 

@@ -12,7 +12,7 @@
 #include <utility>
 
 #include "gpu/device.h"
-#include "gpu/lane.h"
+#include "gpu/device_stream.h"
 #include "gpu/pool_pin.h"
 #include "values/status.h"
 
@@ -78,36 +78,36 @@ inline GpuCall* gpu_of(std::span<const BlockMemory> blocks) {
   return blocks.empty() ? nullptr : blocks.front().gpu();
 }
 
-// A lane that one thread of a call has borrowed. The methods are DeviceLane's, and their errors go
+// A lane that one thread of a call has borrowed. The methods are DeviceStream's, and their errors go
 // to the call. When it ends, none of its work is on its way.
-class CallLane {
+class CallStream {
  public:
-  explicit CallLane(GpuCall& call) : call_(call), current_(call.device()) {
-    if (!call.failed()) lane_ = call.device().take_lane(&error_);
-    noted(lane_ != nullptr);
+  explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
+    if (!call.failed()) stream_ = call.device().take_stream(&error_);
+    noted(stream_ != nullptr);
     call.device().calls_running().fetch_add(1);  // A save that waits for its step has no lane yet.
   }
-  ~CallLane() {
-    if (wait()) call_.device().give_lane(std::move(lane_));
+  ~CallStream() {
+    if (wait()) call_.device().give_stream(std::move(stream_));
     call_.device().calls_running().fetch_sub(1);
   }
-  CallLane(const CallLane&) = delete;
-  CallLane& operator=(const CallLane&) = delete;
+  CallStream(const CallStream&) = delete;
+  CallStream& operator=(const CallStream&) = delete;
 
   uint8_t* memory(size_t half, uint64_t bytes) {
-    uint8_t* const memory = ok_ ? lane_->memory(half, bytes, &error_) : nullptr;
+    uint8_t* const memory = ok_ ? stream_->memory(half, bytes, &error_) : nullptr;
     noted(memory != nullptr);
     return memory;
   }
   bool copy(std::span<const DeviceCopy> copies, GpuFlow flow) {
     return ok_ && (copies.empty() || call_.await_engine()) &&
-           noted(lane_->copy(copies, flow, &error_));
+           noted(stream_->copy(copies, flow, &error_));
   }
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow) {
     return ok_ && (spans.empty() || call_.await_engine()) &&
-           noted(lane_->move(spans, flat, flow, &error_));
+           noted(stream_->move(spans, flat, flow, &error_));
   }
-  bool wait() { return ok_ && noted(lane_->wait(&error_)); }
+  bool wait() { return ok_ && noted(stream_->wait(&error_)); }
 
  private:
   bool noted(bool worked) {
@@ -119,7 +119,7 @@ class CallLane {
   const Device::Current current_;
   std::string error_;
   bool ok_ = true;
-  std::unique_ptr<DeviceLane> lane_;
+  std::unique_ptr<DeviceStream> stream_;
 };
 
 }  // namespace kvstore

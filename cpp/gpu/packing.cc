@@ -26,35 +26,36 @@ Packing::Packing(std::span<const BlockMemory> blocks, uint8_t* host) : blocks_(b
   for (const BlockMemory& block : blocks) {
     const BlockMemory::Runs* const runs = block.runs();
     if (runs != nullptr && runs != known) {
-      plans_.push_back(make_plan(*runs));
+      layouts_.push_back(make_layout(*runs));
       known = runs;
     }
-    planned_.push_back(runs == nullptr ? nullptr : &plans_.back());
+    layout_of_.push_back(runs == nullptr ? nullptr : &layouts_.back());
     starts_.push_back(host);
     if (runs == nullptr) {
       on_host_.emplace_back(reinterpret_cast<uintptr_t>(host), block.bytes());
     } else {
-      on_host_.emplace_back(reinterpret_cast<uintptr_t>(host), plans_.back().runs);
+      on_host_.emplace_back(reinterpret_cast<uintptr_t>(host), layouts_.back().runs);
     }
     host += block.bytes();
   }
 }
 
-Packing::Plan Packing::make_plan(const BlockMemory::Runs& runs) {
-  Plan plan;
+Packing::Layout Packing::make_layout(const BlockMemory::Runs& runs) {
+  Layout layout;
   BlockMemory::Runs packed;
   uint64_t host = 0;
   for (const StridedRun& run : runs) {
-    plan_run(run, host, &plan, &packed);
+    lay_out_run(run, host, &layout, &packed);
     host += run.bytes();
   }
-  plan.runs = std::make_shared<const BlockMemory::Runs>(std::move(packed));
-  return plan;
+  layout.runs = std::make_shared<const BlockMemory::Runs>(std::move(packed));
+  return layout;
 }
 
 // Dimensions keep their logical order. Their strides become those they have when the run is walked
 // from the shortest stride to the longest, without gaps.
-void Packing::plan_run(const StridedRun& run, uint64_t host, Plan* plan, BlockMemory::Runs* runs) {
+void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
+                          BlockMemory::Runs* runs) {
   std::vector<size_t> order(run.dims.size());
   std::iota(order.begin(), order.end(), 0);
   std::ranges::stable_sort(order, {}, [&](size_t i) { return std::abs(run.dims[i].stride); });
@@ -82,7 +83,7 @@ void Packing::plan_run(const StridedRun& run, uint64_t host, Plan* plan, BlockMe
     }
     packed *= count;
   }
-  add_pieces(piece, apart, steps, &plan->pieces);
+  add_pieces(piece, apart, steps, &layout->pieces);
   append_run(runs, make_run(base, run.piece_bytes, shape, strides));
 }
 
@@ -106,7 +107,7 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
   if (memory.runs() == nullptr) {
     add_copy({memory.origin(), start, bytes}, copies);
   } else if (bytes == memory.bytes()) {
-    for (const Piece& piece : planned_[block]->pieces)
+    for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {  // the first in logical order lie anywhere
     MemoryCursor device(memory, 0), host(on_host_[block], 0);

@@ -10,7 +10,7 @@
 #include <span>
 #include <vector>
 
-#include "gpu/lane.h"
+#include "gpu/device_stream.h"
 #include "memory/block_memory.h"
 
 namespace kvstore {
@@ -32,20 +32,21 @@ class Packing {
     uint64_t host;
     uint64_t bytes;
   };
-  struct Plan {  // of all blocks with the same runs
+  struct Layout {  // of all blocks with the same runs
     std::vector<Piece> pieces;
     std::shared_ptr<const BlockMemory::Runs> runs;
   };
-  static Plan make_plan(const BlockMemory::Runs& runs);
-  static void plan_run(const StridedRun& run, uint64_t host, Plan* plan, BlockMemory::Runs* runs);
+  static Layout make_layout(const BlockMemory::Runs& runs);
+  static void lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
+                          BlockMemory::Runs* runs);
   static void add_pieces(Piece piece, std::span<const StridedRun::Dim> dims,
                          std::span<const uint64_t> steps, std::vector<Piece>* pieces);
 
   std::span<const BlockMemory> blocks_;
   std::vector<BlockMemory> on_host_;
-  std::vector<uint8_t*> starts_;      // of each block on the host
-  std::vector<const Plan*> planned_;  // null: it has no other order
-  std::deque<Plan> plans_;
+  std::vector<uint8_t*> starts_;          // of each block on the host
+  std::vector<const Layout*> layout_of_;  // null: it has no other order
+  std::deque<Layout> layouts_;
 };
 
 }  // namespace kvstore

@@ -178,19 +178,19 @@ void PoolPin::run(Worker& worker) {
   const uint64_t limit =
       worker.device.paths().pin_bytes_max.value_or(UINT64_MAX) / kFrameBytes * kFrameBytes;
   const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
-  bool warned = false, told = false;
+  bool warned = false, logged = false;
   const Nanos first = monotonic_now();
   Nanos last = first;  // when a chunk was pinned
-  const auto tell = [&](const std::string& state) {
+  const auto log_event = [&](const std::string& state) {
     add_notice("info", "pinning has " + state + ": " + in_mib(bytes()) + " of the pool's " +
                            in_mib(worker.pool.size()) + " MiB took " + ms_between(first, last));
-    told = true;
+    logged = true;
   };
   for (int pauses = 0; bytes() < end;) {
     const uint64_t backed = std::min(worker.backed() / kFrameBytes * kFrameBytes, end);
     if (backed <= bytes()) {
       if (bytes() > 0 && monotonic_now() - last > kGrowthEndsAfter) {
-        if (!told) tell("caught up with a pool that grows");
+        if (!logged) log_event("caught up with a pool that grows");
         worker.set_pinning(false);
       }
       if (!worker.pause(kBackingPoll)) return;
@@ -217,7 +217,7 @@ void PoolPin::run(Worker& worker) {
     last = monotonic_now();
     if (bytes() < end && !worker.pause(room ? pause_after(began) : kRoomPoll)) return;
   }
-  tell("ended");
+  log_event("ended");
   if (end < worker.pool.size()) worker.note("KVSTORE_GPU_PIN_MIB allows no more");
 }
 

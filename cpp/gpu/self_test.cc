@@ -5,8 +5,8 @@
 #include <cstring>
 #include <vector>
 
+#include "gpu/device_stream.h"
 #include "gpu/gather_scatter_ptx.h"
-#include "gpu/lane.h"
 #include "memory/segment.h"
 
 namespace kvstore {
@@ -50,9 +50,9 @@ class Tester {
   }
 
   bool plain_copies() {
-    lane_ = DeviceLane::open(device_, paths, &error);
-    if (lane_ != nullptr) staging_ = lane_->memory(0, kTestBytes, &error);
-    if (staging_ != nullptr) flat_ = lane_->memory(1, kTestBytes, &error);
+    stream_ = DeviceStream::open(device_, paths, &error);
+    if (stream_ != nullptr) staging_ = stream_->memory(0, kTestBytes, &error);
+    if (staging_ != nullptr) flat_ = stream_->memory(1, kTestBytes, &error);
     return flat_ != nullptr && fill_gpu(ours_) && gpu_holds(ours_, "a plain copy");
   }
 
@@ -67,7 +67,7 @@ class Tester {
   // Returns why the last test has failed, once none of its work is on its way.
   std::string failure() {
     std::string why = "the self-test failed: " + error;
-    if (lane_ != nullptr && !lane_->wait(&error)) why += "; " + error;
+    if (stream_ != nullptr && !stream_->wait(&error)) why += "; " + error;
     return why;
   }
 
@@ -107,13 +107,13 @@ class Tester {
   bool fill_gpu(const Bytes& bytes) {
     std::ranges::copy(bytes, staging_);
     const DeviceCopy all{memory_->address(), staging_, kTestBytes};
-    return lane_->copy({&all, 1}, GpuFlow::kToGpu, &error) && lane_->wait(&error);
+    return stream_->copy({&all, 1}, GpuFlow::kToGpu, &error) && stream_->wait(&error);
   }
 
   bool gpu_holds(const Bytes& bytes, const std::string& what) {
     std::memset(staging_, 0, kTestBytes);
     const DeviceCopy all{memory_->address(), staging_, kTestBytes};
-    return lane_->copy({&all, 1}, GpuFlow::kFromGpu, &error) && lane_->wait(&error) &&
+    return stream_->copy({&all, 1}, GpuFlow::kFromGpu, &error) && stream_->wait(&error) &&
            (std::memcmp(staging_, bytes.data(), kTestBytes) == 0 || differs(what));
   }
 
@@ -141,9 +141,9 @@ class Tester {
       start += stride.offset(block.bytes());
     }
     const auto run = [&](GpuFlow flow) {
-      return (by_kernel ? lane_->launch(spans, stride, flow, &error)
-                        : lane_->copy(copies, flow, &error)) &&
-             lane_->wait(&error);
+      return (by_kernel ? stream_->launch(spans, stride, flow, &error)
+                        : stream_->copy(copies, flow, &error)) &&
+             stream_->wait(&error);
     };
     std::ranges::copy(ours_, flat);
     if (!fill_gpu(theirs_) || !run(GpuFlow::kToGpu) || !gpu_holds(on_gpu, what)) return false;
@@ -157,7 +157,7 @@ class Tester {
   PrivateSlab host_;
   std::unique_ptr<HostPin> pin_;
   std::unique_ptr<DeviceMemory> memory_;
-  std::unique_ptr<DeviceLane> lane_;  // It ends first, and waits for its copies.
+  std::unique_ptr<DeviceStream> stream_;  // It ends first, and waits for its copies.
   uint8_t* staging_ = nullptr;
   uint8_t* flat_ = nullptr;  // The driver has allocated it, so it needs no registration.
 };

@@ -7,7 +7,7 @@
 #include <mutex>
 
 #include "values/timing.h"
-#include "wire/wire_demand.h"
+#include "wire/wire_hit_stats.h"
 
 namespace kvstore {
 
@@ -20,7 +20,7 @@ class ClientComplaints {
     note(&blocking_, said.blocking, now);
     if (said.failed_removals == 0) return;
     if (now >= failing_until_) failed_lately_ = 0;
-    failing_until_ = now + timing.complaint_life;
+    failing_until_ = now + timing.complaint_ttl;
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
@@ -42,7 +42,7 @@ class ClientComplaints {
  private:
   struct Period {
     Nanos first = 0, last = 0;
-    bool is_over(Nanos now) const { return now - last >= timing.complaint_life; }
+    bool is_over(Nanos now) const { return now - last >= timing.complaint_ttl; }
   };
   using ByEpoch = std::map<uint64_t, Period>;
 

@@ -4,7 +4,7 @@
 
 namespace kvstore {
 
-void CopyOrders::add(Member& source, Member& destination, const ShortBlock& block) {
+void CopyOrders::add(Member& source, Member& destination, const UnderReplicatedBlock& block) {
   std::vector<wire::Order>& unsent = destination.orders.unsent;
   auto open = std::ranges::find_if(unsent, [&](const wire::Order& order) {
     return order.epoch == source.node.epoch && order.reason == block.reason &&
@@ -38,7 +38,7 @@ void CopyOrders::on_done(Member& destination, const wire::OrderDone& done) {
   const Flight flight = std::move(flights_.extract(at).mapped());
   std::erase_if(destination.orders.unsent,
                 [&](const wire::Order& order) { return order.id == done.order; });
-  for (const ShortBlock& block : flight.blocks) {
+  for (const UnderReplicatedBlock& block : flight.blocks) {
     const auto [first, end] = coming_.equal_range(block.key);
     coming_.erase(std::find_if(
         first, end, [&](const auto& each) { return each.second == flight.destination; }));

@@ -13,13 +13,13 @@ class CopyOrders {
   struct Flight {
     NodeNumber source = 0, destination = 0;
     uint64_t bytes = 0;
-    std::vector<ShortBlock> blocks{};  // They have one reason.
+    std::vector<UnderReplicatedBlock> blocks{};  // They have one reason.
   };
   using OnEnd = std::function<void(const Flight&, const wire::OrderDone&)>;
   CopyOrders(const Members& members, OnEnd on_end)
       : members_(members), on_end_(std::move(on_end)) {}
 
-  void add(Member& source, Member& destination, const ShortBlock& block);
+  void add(Member& source, Member& destination, const UnderReplicatedBlock& block);
   void on_done(Member& destination, const wire::OrderDone& done);
   void fail_all_to(Member& destination);
 

@@ -1,4 +1,4 @@
-// Where the copies of copy_planner.h go. Threads: one, which holds the members' lock.
+// Where the copies of copy_scheduler.h go. Threads: one, which holds the members' lock.
 #pragma once
 
 #include <algorithm>
@@ -23,7 +23,7 @@ class DestinationChooser {
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
-    if (keys_ == 0 || (!once_ && (keys_ >= kStretchKeys || bytes_ >= kOrderBytes))) draw_order(key);
+    if (keys_ == 0 || (!once_ && (keys_ >= kChunkKeys || bytes_ >= kOrderBytes))) draw_order(key);
     ++keys_;
     bytes_ += bytes;
     if (age >= oldest_) return nullptr;
@@ -49,7 +49,7 @@ class DestinationChooser {
   }
 
  private:
-  static constexpr size_t kStretchKeys = 256;
+  static constexpr size_t kChunkKeys = 256;
   static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
   // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
   static uint64_t room_of(const Member& peer) {

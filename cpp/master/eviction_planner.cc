@@ -10,21 +10,21 @@ constexpr Nanos kUpkeepPause = 100 * kMillisecond;
 // A tenant gets a share of the plan from this part of its quota on, and keeps it down to the other.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
-void count_coming(MemberVerdicts& node) {
+void count_coming(MemberHints& node) {
   node.coming_bytes.store((node.num_unsent + node.num_sent) * node.block_bytes);
 }
 
-void leave_plan(MemberVerdicts& node) {
+void leave_plan(MemberHints& node) {
   node.capacity_bytes = node.num_unsent = node.num_sent = 0;
   node.unsent = {};
   count_coming(node);
 }
 
 // A verdict that finds no room is lost. The node then evicts that block by its age.
-void send(MemberVerdicts& node, const BlockKey& key, bool wanted) {
-  if (node.capacity_bytes == 0 || node.unsent.size() == wire::kVerdictsMax) return;
-  node.unsent.push_back({key, wanted});
-  if (wanted) return;
+void send(MemberHints& node, const BlockKey& key, bool retain) {
+  if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
+  node.unsent.push_back({key, retain});
+  if (retain) return;
   ++node.num_unsent;
   count_coming(node);
 }
@@ -52,7 +52,7 @@ bool EvictionPlanner::holds(const BlockKey& key) {
   return held == shards.size();
 }
 
-std::vector<bool> EvictionPlanner::judge(std::span<const BlockKey> keys, bool wanted) {
+std::vector<bool> EvictionPlanner::classify(std::span<const BlockKey> keys, bool retain) {
   std::vector<BlockKey> shards;
   for (const BlockKey& key : keys) {
     for (size_t rank = 0; rank < num_shards(key); ++rank) shards.push_back(shard_of(key, rank));
@@ -64,7 +64,7 @@ std::vector<bool> EvictionPlanner::judge(std::span<const BlockKey> keys, bool wa
     if (found[i].nodes.empty()) held.back() = false;
     for (const NodeNumber number : found[i].nodes) {
       if (const auto at = members_->find(number); at != members_->end())
-        send(at->second->verdicts, shards[i], wanted);
+        send(at->second->hints, shards[i], retain);
     }
   }
   return held;
@@ -98,7 +98,7 @@ void EvictionPlanner::add_up_room(Nanos now) {
   dram_bytes_ = ssd_bytes_ = 0;
   uint64_t blocks = 0;
   for (const auto& [number, member] : *members_) {
-    MemberVerdicts& node = member->verdicts;
+    MemberHints& node = member->hints;
     if (node.capacity_bytes > 0 && now - node.reported_at > timing.plan_silence) leave_plan(node);
     if (node.capacity_bytes == 0) continue;
     dram_bytes_ += node.capacity_bytes;
@@ -109,14 +109,14 @@ void EvictionPlanner::add_up_room(Nanos now) {
                                static_cast<double>(ssd_bytes_ + dram_bytes_ + 1)});
 }
 
-void EvictionPlanner::step(MemberVerdicts& node, std::span<const StripeDelta> deltas, Nanos now) {
+void EvictionPlanner::step(MemberHints& node, std::span<const StripeDelta> deltas, Nanos now) {
   if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
   add_up_room(now);
   prompts_.feed(*plan_, kWorkPerExchange, [this](auto& name) { return tenant_named(name); });
   for (const StripeDelta& delta : deltas) {
     for (const BlockEvent& event : delta.events) {
-      const auto wanted = plan_->moved(event.key, event.tier != TierKind::kNone);
-      if (wanted && event.tier == TierKind::kMemory) send(node, event.key, *wanted);
+      const auto retain = plan_->moved(event.key, event.tier != TierKind::kNone);
+      if (retain && event.tier == TierKind::kMemory) send(node, event.key, *retain);
     }
   }
   if (now >= upkeep_at_) {
@@ -137,7 +137,7 @@ wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const w
   if (report.planned_bytes > 0) has_nodes_.store(true, std::memory_order_relaxed);
   if (!has_nodes()) return {};
   const std::lock_guard lock(mutex_);
-  MemberVerdicts& node = members.at(report.node)->verdicts;
+  MemberHints& node = members.at(report.node)->hints;
   if (!leads || report.planned_bytes == 0) leave_plan(node);
   if (!leads) {
     plan_.reset();
@@ -159,7 +159,7 @@ wire::EvictionPlan EvictionPlanner::exchange(const MemberTable& members, const w
   node.num_sent = std::exchange(node.num_unsent, 0);
   count_coming(node);
   wire::EvictionPlan reply = terms_of(*plan_, now);
-  reply.verdicts = std::exchange(node.unsent, {});
+  reply.hints = std::exchange(node.unsent, {});
   return reply;
 }
 

@@ -31,8 +31,8 @@ class EvictionPlanner final : public Plan::Store {
  private:
   // REQUIRES (all): mutex_ held.
   bool holds(const BlockKey& key) override;
-  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override;
-  void step(MemberVerdicts& node, std::span<const StripeDelta> deltas, Nanos now);
+  std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) override;
+  void step(MemberHints& node, std::span<const StripeDelta> deltas, Nanos now);
   void add_up_room(Nanos now);
   void follow_quotas();
   Plan::Tenant tenant_named(const std::string& name);

@@ -1,7 +1,7 @@
 // A cluster's blocks as the study of its demand sees them. Threads: any.
 #pragma once
 
-#include "demand/holdings.h"
+#include "hit_stats/holdings.h"
 #include "master/members.h"
 #include "master/tenancy.h"
 

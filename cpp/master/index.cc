@@ -47,17 +47,17 @@ Index::Index(uint64_t seed, OnLost on_lost)
     : seed_(seed),
       on_lost_(std::move(on_lost)),
       tables_(std::make_unique<Table[]>(kTables)),
-      lives_(std::make_unique<std::atomic<Life*>[]>(kLifeBlocksMax)) {}
+      incarnations_(std::make_unique<std::atomic<IncarnationState*>[]>(kIncarnationBlocksMax)) {}
 
 Index::~Index() {
-  for (size_t i = 0; i < kLifeBlocksMax; ++i) delete[] lives_[i].load();
+  for (size_t i = 0; i < kIncarnationBlocksMax; ++i) delete[] incarnations_[i].load();
 }
 
 // ---- lives -------------------------------------------------------------------------------------
 
-Index::Life& Index::life(Incarnation incarnation) const {
-  return lives_[incarnation / kLivesInBlock].load(
-      std::memory_order_acquire)[incarnation % kLivesInBlock];
+Index::IncarnationState& Index::life(Incarnation incarnation) const {
+  return incarnations_[incarnation / kIncarnationsInBlock].load(
+      std::memory_order_acquire)[incarnation % kIncarnationsInBlock];
 }
 
 bool Index::live(Incarnation incarnation) const {
@@ -65,36 +65,37 @@ bool Index::live(Incarnation incarnation) const {
 }
 
 Index::Incarnation Index::begin(NodeNumber node) {
-  const std::lock_guard lock(lives_mutex_);
-  if (num_lives_ == kLivesInBlock * kLifeBlocksMax) return kNone;
-  const Incarnation fresh = num_lives_++;
-  std::atomic<Life*>& block = lives_[fresh / kLivesInBlock];
-  if (block.load() == nullptr) block.store(new Life[kLivesInBlock], std::memory_order_release);
+  const std::lock_guard lock(incarnations_mutex_);
+  if (num_incarnations_ == kIncarnationsInBlock * kIncarnationBlocksMax) return kNone;
+  const Incarnation fresh = num_incarnations_++;
+  std::atomic<IncarnationState*>& block = incarnations_[fresh / kIncarnationsInBlock];
+  if (block.load() == nullptr)
+    block.store(new IncarnationState[kIncarnationsInBlock], std::memory_order_release);
   life(fresh).node = node;
   life(fresh).live.store(true, std::memory_order_release);
-  lives_of_[node].push_back(fresh);
+  incarnations_of_[node].push_back(fresh);
   return fresh;
 }
 
 void Index::end(Incarnation incarnation) {
   if (incarnation == kNone) return;
-  const std::lock_guard lock(lives_mutex_);
+  const std::lock_guard lock(incarnations_mutex_);
   life(incarnation).live.store(false, std::memory_order_release);
-  std::erase(lives_of_[life(incarnation).node], incarnation);
+  std::erase(incarnations_of_[life(incarnation).node], incarnation);
   may_have_dead_.store(true);
 }
 
 void Index::strike_off(NodeNumber node) {
-  const std::lock_guard lock(lives_mutex_);
-  for (const Incarnation incarnation : lives_of_[node])
+  const std::lock_guard lock(incarnations_mutex_);
+  for (const Incarnation incarnation : incarnations_of_[node])
     life(incarnation).live.store(false, std::memory_order_release);
-  lives_of_.erase(node);
+  incarnations_of_.erase(node);
   may_have_dead_.store(true);
 }
 
 void Index::hide(NodeNumber node) {
-  const std::lock_guard lock(lives_mutex_);
-  for (const Incarnation incarnation : lives_of_[node]) life(incarnation).hidden.store(true);
+  const std::lock_guard lock(incarnations_mutex_);
+  for (const Incarnation incarnation : incarnations_of_[node]) life(incarnation).hidden.store(true);
 }
 
 // ---- one of the tables -------------------------------------------------------------------------
@@ -261,8 +262,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
 }
 
 // Returns null if that incarnation has ended.
-const Index::Life* Index::visible(const ShardReplica& replica, bool hidden_too) const {
-  const Life& of = life(replica.life);
+const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
+  const IncarnationState& of = life(replica.life);
   const bool shown = of.live.load(std::memory_order_acquire) &&
                      (hidden_too || !of.hidden.load(std::memory_order_relaxed));
   return shown ? &of : nullptr;
@@ -273,7 +274,7 @@ void Index::holders_in(const Entry& entry, Shard shard, bool hidden_too, Holders
   for (const uint8_t on_disk : {uint8_t{0}, uint8_t{1}}) {
     for (const ShardReplica& replica : entry.replicas.all()) {
       if (replica.on_disk != on_disk || !replica.is_of(shard)) continue;
-      const Life* const of = visible(replica, hidden_too);
+      const IncarnationState* const of = visible(replica, hidden_too);
       if (of == nullptr || std::ranges::count(found->nodes, of->node) > 0) continue;
       found->nodes.push_back(of->node);
       found->on_disk += on_disk;
@@ -356,7 +357,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
     uint64_t ranks = 0;
     std::optional<NodeNumber> last;  // that counts
     for (const ShardReplica& replica : entry.replicas.all()) {
-      const Life* const of = replica.world_size == size ? visible(replica) : nullptr;
+      const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
       if (of == nullptr) continue;
       if (of->node != last) {
         if (std::ranges::count(wanted.without, of->node) > 0) continue;

@@ -59,7 +59,7 @@ class Index {
   Index(const Index&) = delete;
   Index& operator=(const Index&) = delete;
 
-  static constexpr Incarnation kNone = ShardReplica::kNoLife;
+  static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
   Incarnation begin(NodeNumber node);  // kNone: there have been too many
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
@@ -118,19 +118,19 @@ class Index {
     uint32_t num_entries = 0;
     uint64_t num_shards = 0, heap_bytes = 0;
   };
-  struct Life {
+  struct IncarnationState {
     std::atomic<bool> live{false}, hidden{false};
     NodeNumber node = 0;
   };
-  static constexpr size_t kLivesInBlock = 4096;
-  static constexpr size_t kLifeBlocksMax = 65536;
-  static_assert(kLivesInBlock * kLifeBlocksMax < kNone / 2);
+  static constexpr size_t kIncarnationsInBlock = 4096;
+  static constexpr size_t kIncarnationBlocksMax = 65536;
+  static_assert(kIncarnationsInBlock * kIncarnationBlocksMax < kNone / 2);
 
   uint64_t hash(const BlockKey& key) const;  // of its entry's key
   Table& table_of(uint64_t hash) const { return tables_[hash >> 54]; }
   static uint32_t home(uint64_t hash, uint32_t capacity);
   static uint8_t tag_of(uint64_t hash) { return static_cast<uint8_t>(hash) | 1U; }
-  Life& life(Incarnation incarnation) const;
+  IncarnationState& life(Incarnation incarnation) const;
   bool live(Incarnation incarnation) const;
   uint32_t find(const Table& table, uint64_t hash, const BlockKey& key) const;
   static uint32_t place(Table& table, uint64_t hash, Entry entry);
@@ -139,7 +139,7 @@ class Index {
   void add(Table& table, uint64_t hash, const Event& event);
   void remove(Table& table, uint64_t hash, const Event& event);
   bool drop_dead(Table& table, uint32_t at);
-  const Life* visible(const ShardReplica& replica, bool hidden_too = false) const;
+  const IncarnationState* visible(const ShardReplica& replica, bool hidden_too = false) const;
   void holders_in(const Entry& entry, Shard shard, bool hidden_too, Holders* found) const;
   void holders(const BlockKey& key, uint64_t hash, bool hidden_too, Holders* found) const;
   uint16_t writer_of(const Entry& entry, const WritersWanted& wanted,
@@ -154,11 +154,11 @@ class Index {
   const std::unique_ptr<Table[]> tables_;
   std::atomic<bool> may_have_dead_{false};  // that the running pass of sweeps has not seen
   size_t swept_ = 0;
-  std::mutex lives_mutex_;  // guards the next two
-  Incarnation num_lives_ = 0;
-  std::unordered_map<NodeNumber, std::vector<Incarnation>> lives_of_;
+  std::mutex incarnations_mutex_;  // guards the next two
+  Incarnation num_incarnations_ = 0;
+  std::unordered_map<NodeNumber, std::vector<Incarnation>> incarnations_of_;
   // Blocks never move, so that they are read without a lock.
-  const std::unique_ptr<std::atomic<Life*>[]> lives_;
+  const std::unique_ptr<std::atomic<IncarnationState*>[]> incarnations_;
 };
 
 }  // namespace kvstore

@@ -24,8 +24,8 @@ class IndexFeed {
   // `join` counts the member's joins, up to that of the connection by which the deltas have come.
   // REQUIRES: each `stripe` < kStripes, and none begins twice.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
-  void hide(Member& member);           // It restarts; copy_planner.h ends its blocks in the index.
-  void end(Member& member);            // Its blocks leave the index.
+  void hide(Member& member);  // It restarts; copy_scheduler.h ends its blocks in the index.
+  void end(Member& member);   // Its blocks leave the index.
   std::shared_ptr<Follower> follow();  // It gets all later changes, as long as somebody keeps it.
 
  private:

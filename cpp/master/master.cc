@@ -11,9 +11,9 @@ constexpr int kSweepsPerTick = 16;
 
 Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
     : index(seed,
-            [this](auto& key) { demand.add_unnamed(key, Cause::kNodeAway, monotonic_now()); }),
+            [this](auto& key) { hit_stats.add_unnamed(key, Cause::kNodeAway, monotonic_now()); }),
       leadership(now),
-      departures(now),
+      eviction_records(now),
       members_(limits, [this](Member& member, Members::Event event) { on_event(member, event); }) {}
 
 // ---- members -----------------------------------------------------------------------------------
@@ -21,7 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  if (event == kSuspect) member.state.short_blocks = 0;  // Others answer for its blocks now.
+  if (event == kSuspect)
+    member.state.under_replicated_blocks = 0;  // Others answer for its blocks now.
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
     feed_.end(member);
@@ -34,7 +35,7 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
                                            std::weak_ptr<const void> connection) {
   const auto lock = members_.lock();
   Joined joined;
-  Member* const member = enrolment.join(join, now, &joined.reply);
+  Member* const member = registry.join(join, now, &joined.reply);
   if (member == nullptr) {  // A node before wire 5 cannot be told why, and so gets no answer.
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
@@ -59,7 +60,7 @@ void Master::forget(NodeNumber number) {
   const Member* const member = members_.find(number);
   if (member == nullptr) return;
   copies_.give_up_restart(*member);
-  enrolment.forget(*member);
+  registry.forget(*member);
 }
 
 // A standby may be the one that is cut off, so it leaves the recorded members to the leader.
@@ -68,24 +69,25 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
-    if (!leadership.state(now).leads && enrolment.roster().find(member.node.epoch) != nullptr)
+    if (!leadership.state(now).leads &&
+        registry.member_records().find(member.node.epoch) != nullptr)
       continue;
     struck_off.push_back(member.node);
-    enrolment.forget(member);
+    registry.forget(member);
   }
-  enrolment.tick(leadership.state(now).leads, now);
+  registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
   // A node of wire 1, or one that uses gRPC, does not say which namespaces have blocks.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
-      return namespaces.may_be_held(digest, members_.table(), enrolment.roster());
+      return namespaces.may_be_held(digest, members_.table(), registry.member_records());
     };
     for (const std::string& digest : tenancy.end_idle(members_.table(), may_be_held, now))
       namespaces.end(digest);
   }
   lock.unlock();
-  demand.end_idle([this](const std::string& digest) { return tenancy.has(digest); }, 0, now);
+  hit_stats.end_idle([this](const std::string& digest) { return tenancy.has(digest); }, 0, now);
   for (int i = 0; i < kSweepsPerTick; ++i) index.sweep();
   return struck_off;
 }
@@ -98,11 +100,11 @@ std::vector<MemberStatus> Master::members(Nanos now) const {
     const bool slow = now < member->slow_until || other_masters.find_slow(member->node.epoch, now);
     all.push_back({member->node, member->state, member->reported_at, slow,
                    now < member->restarts_until, member->revocations_seen, member->record.is_absent,
-                   enrolment.can_be_owed(*member), member->release, member->disks_full});
+                   registry.can_be_owed(*member), member->release, member->disks_full});
     NodeLoad& load = all.back().state.load;
     load.draining = load.draining && !member->node.suspect;
     if (load.spare_bytes != NodeLoad::kUnbounded)
-      load.spare_bytes += member->verdicts.coming_bytes.load();
+      load.spare_bytes += member->hints.coming_bytes.load();
   }
   return all;
 }
@@ -116,7 +118,7 @@ void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
   const auto lock = members_.lock();
   for (const NodeNumber number : nodes) {
     if (Member* const member = members_.find(number))
-      member->slow_until = now + timing.slow_node_life;
+      member->slow_until = now + timing.slow_node_ttl;
   }
 }
 
@@ -133,20 +135,21 @@ void Master::note_complaints(wire::Complaints said, Nanos now) {
 }
 
 // Without stored members, those that run need their time to join.
-void Master::describe_roster(const std::string& digest, wire::Located* located, Nanos now) const {
+void Master::describe_membership(const std::string& digest, wire::Located* located,
+                                 Nanos now) const {
   const auto lock = members_.lock();
-  const Roster& roster = enrolment.roster();
-  enrolment.describe(located);
-  located->forgotten = roster.to_defer_for(digest);
-  located->complete_in = !roster.is_known()   ? timing.settling
-                         : roster.was_found() ? 0
-                                              : leadership.settles_in(now);
+  const MemberRecords& member_records = registry.member_records();
+  registry.describe(located);
+  located->forgotten = member_records.to_defer_for(digest);
+  located->complete_in = !member_records.is_known()   ? timing.settling
+                         : member_records.was_found() ? 0
+                                                      : leadership.settles_in(now);
   if (located->map_version >> 1 != map_version(now) >> 1)  // The members have changed meanwhile.
     located->complete_in = std::max<Nanos>(located->complete_in, 1);
   const auto is_quiet = [](const auto& row) {
     const Member& member = *row.second;
     return member.state.load.known && !member.node.suspect && !member.copies.restoring &&
-           !member.state.load.draining && member.state.short_blocks == 0 &&
+           !member.state.load.draining && member.state.under_replicated_blocks == 0 &&
            member.state.disk_capacity_bytes == 0 && member.state.disks_off == 0;
   };
   located->quiet = located->forgotten.empty() && located->complete_in == 0 &&
@@ -182,7 +185,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   update(*member, report, version, now);
   lock.unlock();
 
-  note_departures(report, deltas, version, now);
+  note_eviction_records(report, deltas, version, now);
   const bool was_complete = member->stripes.all_complete.load();
   if (report.restart.away_for > 0) {
     feed_.hide(*member);
@@ -198,20 +201,20 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.known = members_.find(report.node) != nullptr && !member->record.is_absent;
   if (!reply.known) return reply;
   if (!was_complete) members_.publish();
-  enrolment.on_report(*member, report, &reply);
+  registry.on_report(*member, report, &reply);
   tenancy.on_report(*member, report.uses);
   namespaces.on_report(
       report, [&](const std::string& digest) { return version < 2 || tenancy.has(digest); });
-  reply.news_seen = report.news_seen;
-  reply.namespaces = namespaces.changed_since(&reply.news_seen);
+  reply.updates_seen = report.updates_seen;
+  reply.namespaces = namespaces.changed_since(&reply.updates_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
   // Only the leader counts them. The node passes its count on to the others.
-  if (state.leads) member->state.short_blocks = reply.copies.drain.left;
+  if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
   if (report.leaves) {
-    enrolment.leave(*member);
+    registry.leave(*member);
   } else if (report.stops || report.restart.away_for > 0) {
-    enrolment.mark_absent(*member);
+    registry.mark_absent(*member);
   }
   lock.unlock();
 
@@ -245,12 +248,13 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
 }
 
 // They are noted before the index forgets the keys, so that no miss is without its cause.
-void Master::note_departures(const wire::Report& report, std::span<const StripeDelta> deltas,
-                             uint16_t version, Nanos now) {
-  for (const Departure& departure : report.departures) departures.add(departure, now);
+void Master::note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
+                                   uint16_t version, Nanos now) {
+  for (const EvictionRecord& eviction_record : report.eviction_records)
+    eviction_records.add(eviction_record, now);
   for (const StripeDelta& delta : version >= 3 ? deltas.first(0) : deltas) {
     for (const BlockEvent& event : delta.events) {
-      if (event.tier == TierKind::kNone) demand.add_unnamed(event.key, Cause::kOlderNode, now);
+      if (event.tier == TierKind::kNone) hit_stats.add_unnamed(event.key, Cause::kOlderNode, now);
     }
   }
 }
@@ -267,7 +271,7 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     // Its own come back if the node reaches it by another address now.
     if (matches.master == name_) continue;
     other_masters.add(matches, version, now);
-    demand.curve.hear(matches.samples, now);
+    hit_stats.curve.hear(matches.samples, now);
   }
   // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
   if (reply->leads) {
@@ -280,11 +284,11 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
   for (const auto lock = members_.lock(); const auto& [number, member] : members_.table()) {
     if (now < member->slow_until) reply->matches.slow.push_back(member->node.epoch);
   }
-  wire::Samples samples = demand.curve.take_samples(now);
+  wire::Samples samples = hit_stats.curve.take_samples(now);
   if (!other_masters.any(now)) return;
-  reply->matches.demand = demand.spaces(now);
+  reply->matches.hit_stats = hit_stats.spaces(now);
   reply->matches.complaints.add(complaints.current(now));
-  reply->matches.period = demand.period(now);
+  reply->matches.period = hit_stats.period(now);
   reply->matches.samples = std::move(samples);
 }
 
@@ -335,11 +339,12 @@ void Master::set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versio
   if (leadership.set(term, leads_until, knows_versions_until, now)) copies_.begin_term();
 }
 
-wire::DemandIs Master::read_demand(bool own, Nanos now, const std::string& tenant) const {
-  wire::DemandIs all{demand.spaces(now, tenant), demand.curve.read(), demand.period(now)};
+wire::HitStatsReply Master::read_hit_stats(bool own, Nanos now, const std::string& tenant) const {
+  wire::HitStatsReply all{hit_stats.spaces(now, tenant), hit_stats.curve.read(),
+                          hit_stats.period(now)};
   if (own) return all;
-  for (wire::DemandIs& other : other_masters.demands(now)) {
-    Demand::merge(&all.spaces, std::move(other.spaces));
+  for (wire::HitStatsReply& other : other_masters.demands(now)) {
+    HitStats::merge(&all.spaces, std::move(other.spaces));
     all.period = std::max(all.period, other.period);
   }
   return all;

@@ -1,8 +1,8 @@
 // A master: its parts, wired together. This is the folder's entry point.
 //   members.h           the one table of members; member.h has a row
-//   roster.h            the members as they are stored; enrolment.h keeps both in step
+//   member_records.h            the members as they are stored; member_registry.h keeps both in step
 //   index.h             which members hold a key; index_feed.h fills it from their reports
-//   copy_planner.h      repair, drains and other copies between nodes
+//   copy_scheduler.h      repair, drains and other copies between nodes
 //   eviction_planner.h  the adaptive policy for a cluster
 //   tenancy.h           what tenants use, and their quotas
 //   namespaces.h        the namespaces' versions
@@ -14,15 +14,15 @@
 // Threads: any. It has no socket, and only the curve of hit ratios has a thread. `now` is an argument.
 #pragma once
 
-#include "demand/demand.h"
+#include "hit_stats/hit_stats.h"
 #include "master/calls.h"
 #include "master/complaints.h"
-#include "master/copy_planner.h"
-#include "master/enrolment.h"
+#include "master/copy_scheduler.h"
 #include "master/eviction_planner.h"
 #include "master/holdings.h"
 #include "master/index_feed.h"
 #include "master/leadership.h"
+#include "master/member_registry.h"
 #include "master/members.h"
 #include "master/namespaces.h"
 #include "master/other_masters.h"
@@ -47,7 +47,7 @@ struct MemberStatus {
 class Master {
  public:
   Master(uint64_t seed, const SilenceLimits& limits, Nanos now);
-  ~Master() { demand.curve.stop(); }
+  ~Master() { hit_stats.curve.stop(); }
 
   // ---- members
   struct Joined {
@@ -70,8 +70,8 @@ class Master {
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  void describe_roster(const std::string& digest, wire::Located* located,
-                       Nanos now) const;  // for a removal or an upsert
+  void describe_membership(const std::string& digest, wire::Located* located,
+                           Nanos now) const;  // for a removal or an upsert
   // Where a client on this host would put a chain with this first new key.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
@@ -91,19 +91,19 @@ class Master {
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
   // Of all masters, unless `own`. With a tenant it may leave out the others'.
-  wire::DemandIs read_demand(bool own, Nanos now, const std::string& tenant = {}) const;
+  wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
 
   // The parts that have a lock of their own.
   Index index;
-  Enrolment enrolment{members_};
+  MemberRegistry registry{members_};
   Leadership leadership;
   Namespaces namespaces;
   Tenancy tenancy;
   EvictionPlanner evictions{index, tenancy};
-  Departures departures;
+  EvictionRecords eviction_records;
   ClusterHoldings holdings{index, tenancy, members_};
-  Demand demand{holdings, departures, true};
+  HitStats hit_stats{holdings, eviction_records, true};
   Calls calls;
   OtherMasters other_masters;
   ClientComplaints complaints;
@@ -114,15 +114,15 @@ class Master {
   // REQUIRES (both): the members' lock is held.
   void on_event(Member& member, Members::Event event);
   void update(Member& member, const wire::Report& report, uint16_t version, Nanos now);
-  void note_departures(const wire::Report& report, std::span<const StripeDelta> deltas,
-                       uint16_t version, Nanos now);
+  void note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
+                             uint16_t version, Nanos now);
   void relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now);
 
   const uint64_t name_ = random_id().high | 1;  // among masters; it is another after each start
   Members members_;
   std::vector<std::string> paths_;  // The members' lock guards it.
   IndexFeed feed_{index};
-  CopyPlanner copies_{index, members_};
+  CopyScheduler copies_{index, members_};
 };
 
 }  // namespace kvstore

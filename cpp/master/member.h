@@ -31,7 +31,7 @@ struct MemberStripes {
 };
 
 // A block that lacks replicas.
-struct ShortBlock {
+struct UnderReplicatedBlock {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos used_at = 0;
@@ -46,7 +46,7 @@ struct MemberOrders {
   uint64_t keys_in = 0, bytes_in = 0, keys_out = 0, bytes_out = 0;  // in orders that are not done
 };
 
-// Of CopyPlanner.
+// Of CopyScheduler.
 struct MemberCopies {
   bool known = false;  // It has reported in wire 2 or later.
   bool restarts = false, restoring = false;
@@ -55,23 +55,23 @@ struct MemberCopies {
   std::vector<wire::UsedBlock> used_elsewhere;  // not sent yet
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
-  struct Survey {
+  struct ReplicaScan {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
     wire::DryRun count{};  // A drain's `young` are the short blocks that it has yet to copy.
-  } survey;
-  Nanos survey_due = kNever;
+  } scan;
+  Nanos scan_due = kNever;
   bool repair_due = false;  // Otherwise that survey only counts.
   wire::DryRun dry_run;     // the last one's result
 
   // The blocks to copy from this node.
   struct Queue {
-    std::deque<ShortBlock> blocks, failed;
+    std::deque<UnderReplicatedBlock> blocks, failed;
     Nanos retry_at = kNever, backoff = 0;
     uint64_t num_failures = 0;
   } queue;
-  uint64_t num_short = 0;  // of the short blocks, those that it answers for
+  uint64_t num_under_replicated = 0;  // of the short blocks, those that it answers for
 
   struct Drain {
     uint32_t number = 0;  // It is zero unless the node drains.
@@ -103,12 +103,12 @@ struct MemberUses {
 };
 
 // Of EvictionPlanner, whose mutex guards it.
-struct MemberVerdicts {
+struct MemberHints {
   uint64_t capacity_bytes = 0;  // It is zero unless the node takes plans, and has reported lately.
   uint64_t block_bytes = 0;     // the mean
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
-  std::vector<wire::Verdict> unsent;
+  std::vector<wire::EvictionHint> unsent;
   uint64_t num_unsent = 0, num_sent = 0;  // of the victims since its last report
   // What those victims will free. It may be read without the mutex.
   std::atomic<uint64_t> coming_bytes{0};
@@ -134,7 +134,7 @@ struct Member {
   MemberCopies copies;
   MemberOrders orders;
   MemberUses uses;
-  MemberVerdicts verdicts;
+  MemberHints hints;
 
   bool drains() const { return copies.drain.number != 0; }
   bool is_source() const { return copies.known && !node.suspect && !copies.restarts; }

@@ -65,12 +65,12 @@ void Namespaces::forget(const Member& member) {
     const auto had = space.nodes.extract(member.node.number);
     if (!had || had.mapped() < space.version || !may_have_blocks(member, digest)) continue;
     space.gone.push_back(member.node.epoch);
-    if (space.gone.size() > 4 * Roster::kAwayMax) space.gone.erase(space.gone.begin());
+    if (space.gone.size() > 4 * MemberRecords::kAwayMax) space.gone.erase(space.gone.begin());
   }
 }
 
 bool Namespaces::may_be_held(const std::string& digest, const MemberTable& members,
-                             const Roster& roster) const {
+                             const MemberRecords& member_records) const {
   const std::lock_guard lock(mutex_);
   const auto at = spaces_.find(digest);
   if (at == spaces_.end()) return false;
@@ -81,7 +81,8 @@ bool Namespaces::may_be_held(const std::string& digest, const MemberTable& membe
   };
   return std::ranges::any_of(space.nodes, holds) ||
          (!space.gone.empty() &&
-          std::ranges::find_first_of(space.gone, roster.to_defer_for(digest)) != space.gone.end());
+          std::ranges::find_first_of(space.gone, member_records.to_defer_for(digest)) !=
+              space.gone.end());
 }
 
 std::vector<wire::NamespaceVersion> Namespaces::changed_since(uint64_t* seen) const {

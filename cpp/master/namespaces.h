@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "master/member.h"
-#include "master/roster.h"
+#include "master/member_records.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -37,7 +37,7 @@ class Namespaces {
   // Says whether a member that is silent, restarts or was struck off may bring back blocks that no
   // clear has ended. An operator must then still find the namespace. REQUIRES: the members' lock.
   bool may_be_held(const std::string& digest, const MemberTable& members,
-                   const Roster& roster) const;
+                   const MemberRecords& member_records) const;
   // What has changed since `seen`, which becomes now.
   std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
   // Its new version, at least `least`; none if too many are known already.

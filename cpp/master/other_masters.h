@@ -34,17 +34,17 @@ class OtherMasters {
   void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {
-      return now - each.second.heard > timing.shared_counts_life;
+      return now - each.second.heard > timing.shared_counts_ttl;
     });
     Master& master = masters_[matches.master];
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
     // An older node drops the fields of wire 5, so it counts only while no newer one brings them.
-    if (version >= 5) master.whole_until = now + timing.shared_counts_life;
+    if (version >= 5) master.whole_until = now + timing.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;
-      if (total(matches.demand) >= total(master.demand)) master.demand = matches.demand;
+      if (total(matches.hit_stats) >= total(master.hit_stats)) master.hit_stats = matches.hit_stats;
     }
     uint64_t requested = 0;
     for (const wire::MatchCount& count : matches.counts) requested += count.requested;
@@ -60,7 +60,7 @@ class OtherMasters {
     std::map<std::string, Counts> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard > timing.shared_counts_life) continue;
+      if (now - master.heard > timing.shared_counts_ttl) continue;
       for (const auto& [digest, counts] : master.by_namespace) {
         all[digest].requested += counts.requested;
         all[digest].hits += counts.hits;
@@ -72,15 +72,15 @@ class OtherMasters {
   bool any(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
-      return now - each.second.heard <= timing.shared_counts_life;
+      return now - each.second.heard <= timing.shared_counts_ttl;
     });
   }
-  std::vector<wire::DemandIs> demands(Nanos now) const {  // without their curves
-    std::vector<wire::DemandIs> all;
+  std::vector<wire::HitStatsReply> demands(Nanos now) const {  // without their curves
+    std::vector<wire::HitStatsReply> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= timing.shared_counts_life)
-        all.push_back({master.demand, {}, master.period});
+      if (now - master.heard <= timing.shared_counts_ttl)
+        all.push_back({master.hit_stats, {}, master.period});
     }
     return all;
   }
@@ -88,7 +88,7 @@ class OtherMasters {
   bool find_slow(uint64_t epoch, Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
-      return now - each.second.heard <= timing.shared_counts_life &&
+      return now - each.second.heard <= timing.shared_counts_ttl &&
              std::ranges::count(each.second.slow, epoch) > 0;
     });
   }
@@ -96,7 +96,7 @@ class OtherMasters {
   void add_complaints(wire::Complaints* sum, Nanos now) const {
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= timing.shared_counts_life) sum->add(master.complaints);
+      if (now - master.heard <= timing.shared_counts_ttl) sum->add(master.complaints);
     }
   }
 
@@ -107,11 +107,11 @@ class OtherMasters {
     uint64_t requested = 0;  // in all namespaces
     std::map<std::string, Counts> by_namespace;
     std::vector<uint64_t> slow;  // epochs
-    std::vector<wire::SpaceDemand> demand;
+    std::vector<wire::SpaceHitStats> hit_stats;
   };
-  static uint64_t total(const std::vector<wire::SpaceDemand>& spaces) {
+  static uint64_t total(const std::vector<wire::SpaceHitStats>& spaces) {
     uint64_t blocks = 0;
-    for (const wire::SpaceDemand& space : spaces)
+    for (const wire::SpaceHitStats& space : spaces)
       blocks +=
           std::reduce(space.missed.begin(), space.missed.end(), space.dram_hits + space.ssd_hits);
     return blocks;

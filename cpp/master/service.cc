@@ -3,7 +3,7 @@
 #include <charconv>
 
 #include "server/replies.h"
-#include "server/requests_demand.h"
+#include "server/requests_hit_stats.h"
 #include "transfer/group_match.h"
 #include "wire/wire_cluster.h"
 
@@ -27,8 +27,8 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
 
 // Returns the hits. They end where only silent nodes have the blocks, or where another rank lacks
 // its shards.
-uint32_t count_demand(Master& master, const wire::Locate& message, const wire::Located& located,
-                      Demand::Space& space, Nanos now) {
+uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
+                         HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
   for (const wire::HeldRun& run : located.runs) {
     if (master.holdings.are_silent(run.nodes)) break;
@@ -37,16 +37,16 @@ uint32_t count_demand(Master& master, const wire::Locate& message, const wire::L
     on_disk += run.on_disk == run.nodes.size() ? blocks : 0;
   }
   space.note_block_tokens(message.block_tokens);
-  master.demand.count(space, message.keys, hits, on_disk, now);
+  master.hit_stats.count(space, message.keys, hits, on_disk, now);
   return static_cast<uint32_t>(hits);
 }
 
 // The index does not know namespaces. So a tenant is not told that a silent node has a key.
-Outcome explain_at_master(Master& master, const wire::Explain& message, const Demand::Space& space,
-                          bool of_tenant, Nanos now) {
-  Demand& demand = master.demand;
-  wire::Explained why = demand.explain(space, message.keys, of_tenant || message.denied, now);
-  why.node_away = of_tenant && (master.holdings.any_silent() || demand.lost_node_lately(now));
+Outcome explain_at_master(Master& master, const wire::Explain& message,
+                          const HitStats::Space& space, bool of_tenant, Nanos now) {
+  HitStats& hit_stats = master.hit_stats;
+  wire::Explained why = hit_stats.explain(space, message.keys, of_tenant || message.denied, now);
+  why.node_away = of_tenant && (master.holdings.any_silent() || hit_stats.lost_node_lately(now));
   // Otherwise the caller cannot reach a node that the master still hears.
   if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
       master.holdings.holds_all_shards(message.keys.front(), message.ranks))
@@ -87,7 +87,7 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
 }
 
 Outcome locate(Master& master, const std::string& digest, const std::string& tenant,
-               wire::Locate message, Tenancy::Matches& matches, Demand::Space& space,
+               wire::Locate message, Tenancy::Matches& matches, HitStats::Space& space,
                uint16_t version, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
     return refused("a match of groups that is none");
@@ -112,7 +112,7 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
     matches.hits.fetch_add(held, std::memory_order_relaxed);
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
-      located.hits = count_demand(master, message, located, space, now);
+      located.hits = count_hit_stats(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
       prompt.keys.insert(prompt.keys.begin(), message.head.begin(), message.head.end());
       prompt.skip = static_cast<uint32_t>(message.head.size());
@@ -121,8 +121,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
     }
   }
   located.map_version = master.map_version(now);
-  message.wants_roster ? master.describe_roster(digest, &located, now)
-                       : master.enrolment.describe(&located);
+  message.wants_membership ? master.describe_membership(digest, &located, now)
+                           : master.registry.describe(&located);
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
@@ -182,9 +182,9 @@ class MasterService final : public Service {
         tenant_(hello.tenant),
         owner_(wire::label_in(hello.record).tenant.substr(0, wire::kPromptTenantBytesMax)),
         matches_(master_->open_namespace(digest_, hello.record)),
-        space_(master_->demand.open(digest_, hello.record)),
-        demand_(master_->demand.recorder, tenant_,
-                [this] { return master_->read_demand(false, monotonic_now(), tenant_); }) {}
+        space_(master_->hit_stats.open(digest_, hello.record)),
+        hit_stats_(master_->hit_stats.recorder, tenant_,
+                   [this] { return master_->read_hit_stats(false, monotonic_now(), tenant_); }) {}
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
     const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {
@@ -202,10 +202,10 @@ class MasterService final : public Service {
                     [&](const wire::Explain& message) {
                       return explain_at_master(*master_, message, *space_, !tenant_.empty(), now);
                     });
-      case wire::Type::kTally:
-        return with(wire::decode<wire::Tally>(body, header.version),
-                    [&](const wire::Tally& message) {
-                      if (!master_->demand.tally(*space_, message, now))
+      case wire::Type::kClientCounters:
+        return with(wire::decode<wire::ClientCounters>(body, header.version),
+                    [&](const wire::ClientCounters& message) {
+                      if (!master_->hit_stats.client_counters(*space_, message, now))
                         return refused("a tally that is none");
                       master_->note_complaints(message.complaints, now);
                       for (wire::Prompt prompt : message.prompts) {
@@ -215,9 +215,9 @@ class MasterService final : public Service {
                       }
                       return answer_with(wire::Tallied{});
                     });
-      case wire::Type::kDemand:
+      case wire::Type::kHitStats:
       case wire::Type::kRecord:
-        return demand_.serve(header, now);
+        return hit_stats_.serve(header, now);
       case wire::Type::kNodes:
         return with(wire::decode<wire::Nodes>(body, header.version),
                     [&](const wire::Nodes&) { return nodes(*master_, now); });
@@ -284,9 +284,9 @@ class MasterService final : public Service {
         });
   }
   Outcome defer(wire::Defer message) {
-    return when_answered([master = master_, deferring = master_->enrolment.defer(
+    return when_answered([master = master_, deferring = master_->registry.defer(
                                                 tenant_, digest_, std::move(message))] {
-      const auto deferred = master->enrolment.deferred(deferring);
+      const auto deferred = master->registry.deferred(deferring);
       return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
     });
   }
@@ -323,8 +323,8 @@ class MasterService final : public Service {
   const std::string tenant_;  // of its token
   const std::string owner_;   // the tenant of its namespace
   const std::shared_ptr<Tenancy::Matches> matches_;
-  const std::shared_ptr<Demand::Space> space_;
-  DemandRequests demand_;
+  const std::shared_ptr<HitStats::Space> space_;
+  HitStatsRequests hit_stats_;
   struct Joined {
     std::atomic<NodeNumber> node{0};  // Its reports count for this member alone.
     std::atomic<uint64_t> join{0};

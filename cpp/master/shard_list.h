@@ -13,8 +13,8 @@
 namespace kvstore {
 
 struct ShardReplica {
-  static constexpr uint32_t kNoLife = UINT32_MAX;
-  uint32_t life = kNoLife;  // an incarnation of the index
+  static constexpr uint32_t kNoIncarnation = UINT32_MAX;
+  uint32_t life = kNoIncarnation;  // an incarnation of the index
   uint8_t rank = 0, world_size = 0;
   uint8_t on_disk = 0;  // It is no bool, since a list may keep any byte here.
   uint8_t unused = 0;
@@ -36,7 +36,7 @@ class ShardList {
 
   std::span<ShardReplica> all() {
     if (has_heap()) return {heap().replicas, heap().size};
-    const auto free = std::ranges::find(own_, ShardReplica::kNoLife, &ShardReplica::life);
+    const auto free = std::ranges::find(own_, ShardReplica::kNoIncarnation, &ShardReplica::life);
     return {own_.begin(), free};
   }
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }

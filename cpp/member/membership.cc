@@ -173,7 +173,7 @@ void Membership::do_chores() {
       sleep(agent_.do_chores(monotonic_now()), &seen);
     } catch (const std::bad_alloc&) {
       agent_.options.log("warning", "no memory to list the blocks", {});
-      sleep(monotonic_now() + timing.survey_max, nullptr);
+      sleep(monotonic_now() + timing.rescan_max, nullptr);
     }
   }
 }

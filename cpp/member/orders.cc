@@ -37,7 +37,7 @@ void Orders::follow(std::optional<size_t> leader, uint64_t term) {
   ++num_leaders_;
   pulls_.forget();
   plan_ = {};
-  survey_ = {};
+  scan_ = {};
 }
 
 bool Orders::on_reply(size_t master, const Address& address, wire::Reported reported,
@@ -59,13 +59,13 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
     ReplicationState& state = node_.replication();
     replied_at_ = now;
     plan_ = std::move(reported.copies);
-    short_blocks_ = plan_.drain.left;
+    under_replicated_blocks_ = plan_.drain.left;
     if (!plan_.elsewhere.empty() && drain == state.drain().number)
-      state.note_moved(survey_.number(), survey_.pick_offered(plan_.elsewhere));
+      state.note_moved(scan_.number(), scan_.pick_offered(plan_.elsewhere));
     state.note_drain(drain, plan_.drain);
     if (version < 4) state.end_dry_run(wire::DrainStage::kNoMaster);
     if (plan_.dry_run.number != 0) state.end_dry_run(wire::DrainStage::kDone, plan_.dry_run);
-    if (plan_.survey == 0) survey_ = {};
+    if (plan_.scan == 0) scan_ = {};
   } else {
     unfollow(master);
     if (reported.leads && std::exchange(refused_term_, reported.term + 1) != reported.term + 1) {
@@ -80,7 +80,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;
   }
-  const bool has_work = !orders.empty() || plan_.survey != survey_.number();
+  const bool has_work = !orders.empty() || plan_.scan != scan_.number();
   pulls_.add(std::move(orders));
   return has_work;
 }
@@ -103,19 +103,19 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.dry_run = node_.replication().dry_run().number;
   delta.hot = node_.replication().take_hot();
   delta.done = pulls_.take_done();
-  survey_.offer(plan_, now, &delta);
+  scan_.offer(plan_, now, &delta);
   return delta;
 }
 
 void Orders::list_blocks(Nanos now) {
   std::unique_lock lock(mutex_);
-  const uint64_t number = plan_.survey, leader = num_leaders_;
-  if (number == survey_.number()) return;
-  const auto scope = plan_.surveys_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
+  const uint64_t number = plan_.scan, leader = num_leaders_;
+  if (number == scan_.number()) return;
+  const auto scope = plan_.scans_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
   lock.unlock();
-  Survey survey(number, node_.blocks().replicas.offers(scope, now), now);
+  ReplicaScan scan(number, node_.blocks().replicas.offers(scope, now), now);
   lock.lock();
-  if (leader == num_leaders_ && number == plan_.survey) std::swap(survey_, survey);
+  if (leader == num_leaders_ && number == plan_.scan) std::swap(scan_, scan);
   node_.report_rounds().wake();
 }
 
@@ -131,12 +131,12 @@ bool Orders::busy(size_t master) const {
 
 bool Orders::offering(size_t master) const {
   const std::lock_guard lock(mutex_);
-  return leader_ == master && plan_.wants_offers && plan_.survey == survey_.number();
+  return leader_ == master && plan_.wants_offers && plan_.scan == scan_.number();
 }
 
-uint64_t Orders::short_blocks() const {
+uint64_t Orders::under_replicated_blocks() const {
   const std::lock_guard lock(mutex_);
-  return short_blocks_;
+  return under_replicated_blocks_;
 }
 
 std::pair<wire::DrainProgress, bool> Orders::drain_progress(Nanos now) const {

@@ -11,7 +11,7 @@
 
 #include "member/log_event.h"
 #include "member/pulls.h"
-#include "member/survey.h"
+#include "member/replica_scan.h"
 #include "wire/wire_cluster.h"
 
 namespace kvstore {
@@ -28,10 +28,10 @@ class Orders {
   // `drain` is the number that the report had. It returns true if there are new pulls or chores.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
-  bool follows(size_t master) const;   // It is the leader.
-  bool busy(size_t master) const;      // The leader wants frequent reports.
-  bool offering(size_t master) const;  // It wants the next offers at once.
-  uint64_t short_blocks() const;       // of this node, as the leader has counted them
+  bool follows(size_t master) const;         // It is the leader.
+  bool busy(size_t master) const;            // The leader wants frequent reports.
+  bool offering(size_t master) const;        // It wants the next offers at once.
+  uint64_t under_replicated_blocks() const;  // of this node, as the leader has counted them
 
   void list_blocks(Nanos now);  // if a survey waits for that; it takes long for a large node
 
@@ -53,11 +53,11 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};  // the last that each master knew of
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  uint64_t num_leaders_ = 0;   // Each numbers its orders and surveys from the start.
-  Nanos replied_at_ = 0;       // the leader
-  wire::CopyPlan plan_;        // the last one, without its orders
-  uint64_t short_blocks_ = 0;  // The last leader's count stands while nobody leads.
-  Survey survey_;
+  uint64_t num_leaders_ = 0;              // Each numbers its orders and surveys from the start.
+  Nanos replied_at_ = 0;                  // the leader
+  wire::CopyInstructions plan_;           // the last one, without its orders
+  uint64_t under_replicated_blocks_ = 0;  // The last leader's count stands while nobody leads.
+  ReplicaScan scan_;
 };
 
 }  // namespace kvstore

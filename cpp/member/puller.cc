@@ -76,8 +76,8 @@ class PayloadReceiver {
 };
 
 // Takes the reads that fill these pieces off the front of the extents, which are long enough.
-std::vector<Window::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
-  std::vector<Window::Piece> reads;
+std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
+  std::vector<RemoteMemory::Piece> reads;
   while (!(pieces = skip_front(pieces, 0)).empty()) {
     Extent& from = extents->front();
     const uint64_t bytes = std::min<uint64_t>(from.bytes, pieces.front().iov_len);
@@ -129,8 +129,9 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   }
   if (!nics_.empty() && source.link->version() >= 3) {
     // A source without --ucx or a NIC sends its blocks over TCP.
-    source.window = Window::open(*source.link, {order.source, nics_, {}, timing.pull, true}, wait,
-                                 &failure.io, &failure.detail);
+    source.remote_memory =
+        RemoteMemory::open(*source.link, {order.source, nics_, {}, timing.pull, true}, wait,
+                           &failure.io, &failure.detail);
   }
   return &(sources_[order.epoch] = std::move(source));
 }
@@ -141,24 +142,25 @@ void Puller::run(Pulls::Pull pull) {
   Source* const source = source_of(pull, &error);
   Link* const link = source == nullptr ? nullptr : source->link.get();
   pull.asked_at = monotonic_now();
-  std::optional<size_t> rail;
-  if (link != nullptr && source->window != nullptr) {
-    source->window->probe(std::nullopt);
-    rail = source->window->rails().deal(Flow::kIn, pull.bytes_max);
+  std::optional<size_t> path;
+  if (link != nullptr && source->remote_memory != nullptr) {
+    source->remote_memory->probe(std::nullopt);
+    path = source->remote_memory->paths().deal(Flow::kIn, pull.bytes_max);
   }
   wire::Pulled pulled;
   const bool answered =
       link != nullptr &&
-      link->ask(wire::Pull{pull.order.keys, pull.bytes_max, true, rail.has_value()}, &pulled,
+      link->ask(wire::Pull{pull.order.keys, pull.bytes_max, true, path.has_value()}, &pulled,
                 {pull.asked_at + timing.pull, &ending_}) == Io::kDone &&
       Pulls::is_sound(pull, pulled, link->payload_bytes()) &&
-      (pulled.extents.empty() || (rail && link->payload_bytes() == 0));
+      (pulled.extents.empty() || (path && link->payload_bytes() == 0));
   const RoomChange change(agent_.node);
-  const bool whole = answered && receive(*source, rail, pulled, pull);
+  const bool whole = answered && receive(*source, path, pulled, pull);
   if (answered && link->version() >= 3) link->ping();
   Pulls::End end = Pulls::End::kWhole;
   if (answered && !pulled.extents.empty()) {
-    for (const wire::Ping& ping : source->window->take_news())  // The next pull shows a failure.
+    for (const wire::Ping& ping :
+         source->remote_memory->take_updates())  // The next pull shows a failure.
       link->say(ping, {monotonic_now() + timing.pull, &ending_});
     if (!whole) end = Pulls::End::kRdmaFailed;
   } else if (!whole) {
@@ -175,21 +177,21 @@ void Puller::run(Pulls::Pull pull) {
   agent_.pulls.end(std::move(pull), end, pulled, monotonic_now());
 }
 
-bool Puller::receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
+bool Puller::receive(Source& source, std::optional<size_t> path, const wire::Pulled& pulled,
                      Pulls::Pull& pull) {
   std::deque<Extent> extents(pulled.extents.begin(), pulled.extents.end());
   const auto fill = [&](std::span<iovec> pieces) {
     const Nanos began = monotonic_now();
-    if (!rail || pulled.extents.empty())
+    if (!path || pulled.extents.empty())
       return source.link->receive_payload(pieces, {began + timing.pull, &ending_});
-    const std::vector<Window::Piece> reads = take_reads(pieces, &extents);
-    const Io io = source.window->read(*rail, reads, {began + timing.pull_stall, &ending_});
+    const std::vector<RemoteMemory::Piece> reads = take_reads(pieces, &extents);
+    const Io io = source.remote_memory->read(*path, reads, {began + timing.pull_stall, &ending_});
     uint64_t bytes = 0;
-    for (const Window::Piece& read : reads) bytes += read.source.bytes;
+    for (const RemoteMemory::Piece& read : reads) bytes += read.source.bytes;
     if (io == Io::kDone)
-      source.window->rails().moved(*rail, Flow::kIn, bytes, monotonic_now() - began);
+      source.remote_memory->paths().moved(*path, Flow::kIn, bytes, monotonic_now() - began);
     if (io == Io::kLost || io == Io::kTimedOut)
-      source.window->rails().fail(*rail, "a copy has stalled");
+      source.remote_memory->paths().fail(*path, "a copy has stalled");
     return io;
   };
   PayloadReceiver receiver(fill, pulled.blocks);

@@ -6,7 +6,7 @@
 
 #include <map>
 
-#include "client/window.h"
+#include "client/remote_memory.h"
 #include "member/agent.h"
 
 namespace kvstore {
@@ -23,10 +23,10 @@ class Puller {
  private:
   struct Source {
     std::unique_ptr<Link> link;
-    std::shared_ptr<Window> window;  // It is null without RDMA.
+    std::shared_ptr<RemoteMemory> remote_memory;  // It is null without RDMA.
   };
   Source* source_of(const Pulls::Pull& pull, std::string* error);
-  bool receive(Source& source, std::optional<size_t> rail, const wire::Pulled& pulled,
+  bool receive(Source& source, std::optional<size_t> path, const wire::Pulled& pulled,
                Pulls::Pull& pull);
 
   Agent& agent_;

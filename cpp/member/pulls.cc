@@ -113,7 +113,7 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
 void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool intact,
                    Nanos now) {
   Replicas& replicas = node_.blocks().replicas;
-  if (!intact || now - pull.asked_at > timing.copy_life) {
+  if (!intact || now - pull.asked_at > timing.copy_ttl) {
     replicas.abort(slot);
     pull.lost_blocks = true;
     return;

@@ -17,7 +17,8 @@ std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) 
   messages.back().stripes.reserve(reports.size());
   size_t keys = 0;
   for (const StripeChanges& report : reports) {
-    std::ranges::copy(report.departures, std::back_inserter(messages.back().departures));
+    std::ranges::copy(report.eviction_records,
+                      std::back_inserter(messages.back().eviction_records));
     if (!report.whole && report.events.empty()) continue;
     size_t at = 0;
     do {
@@ -172,7 +173,7 @@ void Reporter::begin_round(Nanos now) {
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
-                              node_.blocks().table.counters().inherited.load() > 0};
+                              node_.blocks().table.counters().restored_from_pool.load() > 0};
   const auto changes = node_.blocks().take_changes(index_, &sent.resyncs);
   was_restoring_ |= restart.restoring && sent.resyncs;
   if (now - counted_at_ > timing.heartbeat) count(now);
@@ -180,7 +181,7 @@ void Reporter::begin_round(Nanos now) {
   const bool due =
       urgent || now - replied_at_ > (sent.version >= 2 ? timing.orders_poll : timing.heartbeat) ||
       agent_.orders.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
-      !delta.hot.empty() || delta.survey != 0 ||
+      !delta.hot.empty() || delta.scan != 0 ||
       (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) || !applied.empty() ||
       node_.stale_mark().is_pending();
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
@@ -214,7 +215,7 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
                    node_.load(now),
                    advertised_.route,
                    node_.replication().copied_bytes(),
-                   agent_.orders.short_blocks(),
+                   agent_.orders.under_replicated_blocks(),
                    tier_.capacity_bytes,
                    tier_.devices_off + static_cast<uint32_t>(node_.dead_disks().size())};
   const PlannedOrder& planned = node_.blocks().planned;
@@ -222,7 +223,7 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
   report->policy = static_cast<uint8_t>(by_lru ? PolicyKind::kLru : node_.policy());
   report->follows_plan = planned.is_followed(now);
   report->gain_ppm = planned.gain_ppm();
-  report->news_seen = connection_.versions_seen;
+  report->updates_seen = connection_.versions_seen;
   report->revocations_seen = connection_.revocations_seen;
   report->stale_mark = agent_.restoration.stale_mark();
   if (node_.tier() != nullptr) report->disks = node_.tier()->histories();
@@ -303,10 +304,10 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   if (sent.version < 3 || sent.revocations_seen != 0) revocations.set_known(true);
   if (reply.matches.master != 0) agent_.matches.add(index_, std::exchange(reply.matches, {}), now);
   if (!reply.prompts.empty()) agent_.matches.add_prompts(std::move(reply.prompts));
-  sent.versions_seen = reply.news_seen;
+  sent.versions_seen = reply.updates_seen;
   apply(reply.namespaces, reply.missed, now);
-  if (reply.roster != 0) node_.replication().roster.store(reply.roster);
-  bool has_work = agent_.restoration.on_enrolled(reply, now);
+  if (reply.member_records != 0) node_.replication().member_records.store(reply.member_records);
+  bool has_work = agent_.restoration.on_registered(reply, now);
   has_work |= agent_.restoration.on_reply(sent.version >= 4 ? reply.recorded : reply.knows_versions,
                                           dial(), now);
   if (reply.has_quotas) {

@@ -7,7 +7,7 @@ namespace kvstore {
 namespace {
 
 bool has_restored_blocks(Node& node) {
-  bool any = node.inheritance().pending();
+  bool any = node.warm_restart().pending();
   node.blocks().stripes.for_each(
       [&](const LockedStripe& stripe) { any = any || node.blocks().tier_index.size(stripe) > 0; });
   return any;
@@ -43,7 +43,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
   const RoomChange change(node_);
   blocks.clock.next(now);  // It dates the tombstones.
   for (const BlockKey& key : missed.keys) {
-    if (!missed.unpins) node_.inheritance().note_removal(key, *space);
+    if (!missed.unpins) node_.warm_restart().note_removal(key, *space);
     missed.unpins ? blocks.table.unkeep(key, *space) : blocks.table.remove(key, *space);
   }
   if (missed.all && missed.unpins) {
@@ -51,7 +51,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
       if (block.kept) blocks.table.unkeep(block.key, *space);
     }
   } else if (missed.all) {
-    node_.inheritance().note_removal_of_all(*space);
+    node_.warm_restart().note_removal_of_all(*space);
     blocks.table.remove_all(*space);
   }
   if (missed.all) {
@@ -68,7 +68,7 @@ void Restoration::begin_empty(bool with_memory) {
   Blocks& blocks = node_.blocks();
   size_t dropped = blocks.tier_index.erase_all();
   if (with_memory) {
-    dropped += node_.inheritance().drop();
+    dropped += node_.warm_restart().drop();
     for (const Namespace* const space : blocks.namespaces.all()) {
       if (space->blocks.load() > 0 || space->ssd_bytes.load() > 0)
         dropped += blocks.table.remove_all(*space);
@@ -81,15 +81,16 @@ void Restoration::begin_empty(bool with_memory) {
         {"why", "it may have missed removals that no master has kept"}});
 }
 
-bool Restoration::on_enrolled(const wire::Reported& reply, Nanos now) {
+bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   StaleMark& mark = node_.stale_mark();
   if (reply.stale_mark != 0) mark.on_stored(reply.stale_mark);
-  if (reply.roster_id == 0) return false;
+  if (reply.membership_id == 0) return false;
   mark.is_possible.store(true);
   const std::lock_guard lock(mutex_);
-  enrolled_at_ = now;
-  if (std::exchange(roster_id_, reply.roster_id) != reply.roster_id && node_.tier() != nullptr)
-    node_.tier()->remember_roster(roster_id_);
+  registered_at_ = now;
+  if (std::exchange(membership_id_, reply.membership_id) != reply.membership_id &&
+      node_.tier() != nullptr)
+    node_.tier()->remember_membership(membership_id_);
   const uint64_t name = mark.name();
   return std::exchange(mark_seen_, name) != name;
 }
@@ -97,9 +98,9 @@ bool Restoration::on_enrolled(const wire::Reported& reply, Nanos now) {
 // While one master has the node as a member, another that lacks its record is only late.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
-  if (roster_id_ == 0) return;
-  for (DiskHistory& disk : join->disks) disk.roster_id = 0;
-  if (now - enrolled_at_ > timing.absence) join->roster_id = roster_id_;
+  if (membership_id_ == 0) return;
+  for (DiskHistory& disk : join->disks) disk.membership_id = 0;
+  if (now - registered_at_ > timing.absence) join->membership_id = membership_id_;
 }
 
 uint64_t Restoration::stale_mark() {
@@ -126,11 +127,11 @@ bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
 }
 
 Nanos Restoration::advance(Nanos now) {
-  if (!caught_up_.load() && node_.inheritance().pending() && now >= pool_expires_) {
+  if (!caught_up_.load() && node_.warm_restart().pending() && now >= pool_expires_) {
     add_notice("warning",
                "no master has said within --keep-pool-s what was cleared or removed, so "
                "the kept pool's " +
-                   std::to_string(node_.inheritance().drop()) + " blocks are dropped");
+                   std::to_string(node_.warm_restart().drop()) + " blocks are dropped");
     node_.room_freed();
   }
   if (caught_up_.load()) {
@@ -139,7 +140,7 @@ Nanos Restoration::advance(Nanos now) {
   }
   if (node_.is_restoring()) {
     if (caught_up_.load()) return now + timing.report_pause;
-    return node_.inheritance().pending() ? pool_expires_ : kNever;
+    return node_.warm_restart().pending() ? pool_expires_ : kNever;
   }
   if (round_.load() == 0) round_.store(node_.report_rounds().next());
 

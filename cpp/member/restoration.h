@@ -24,7 +24,7 @@ class Restoration {
   // With `caught_up`, the master has sent every clear and removal that the node has missed.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
   // It comes before on_reply(), and also returns true if advance() has work.
-  bool on_enrolled(const wire::Reported& reply, Nanos now);
+  bool on_registered(const wire::Reported& reply, Nanos now);
   void describe(wire::Join* join, Nanos now) const;  // It says which roster should know the node.
   uint64_t stale_mark();     // It is for a report. This process does not apply its own mark.
   Nanos advance(Nanos now);  // It may take long, and returns when to call it again.
@@ -50,8 +50,8 @@ class Restoration {
   // Guarded by mutex_.
   std::map<uint64_t, bool> durable_;  // by the names of missed removals
   std::vector<wire::Missed> undurable_;
-  uint64_t roster_id_ = 0, mark_seen_ = 0;
-  Nanos warned_at_ = 0, enrolled_at_ = 0;
+  uint64_t membership_id_ = 0, mark_seen_ = 0;
+  Nanos warned_at_ = 0, registered_at_ = 0;
   std::vector<size_t> outdated_;
 };
 

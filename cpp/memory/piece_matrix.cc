@@ -18,7 +18,7 @@ namespace {
 
 constexpr size_t kCacheLineBytes = 64;
 
-enum class Way { kGather, kScatter, kScatterStreaming };
+enum class CopyKind { kGather, kScatter, kScatterStreaming };
 
 // `streaming`: past the cache, for whole lines that nobody reads soon. A load into pages with the
 // token first ran 1.3 times as fast. REQUIRES: then `to` on 16 bytes.
@@ -41,12 +41,12 @@ void finish_stores() {
 #endif
 }
 
-template <Way way, class Ours>
+template <CopyKind way, class Ours>
 void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
-  if constexpr (way == Way::kGather) {
+  if constexpr (way == CopyKind::kGather) {
     std::memcpy(ours, piece, bytes);
   } else {
-    if (way == Way::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
+    if (way == CopyKind::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
         reinterpret_cast<uintptr_t>(piece) % kCacheLineBytes == 0) {
       for (size_t at = 0; at < bytes; at += 16) store16<true>(piece + at, ours + at);
     } else {
@@ -100,14 +100,14 @@ void transpose_square(uint8_t* to, int64_t to_stride, const uint8_t* from, int64
 }
 
 // The matrix's columns are lines of touching elements: line[i] of the matrix is column i of ours.
-template <Way way, class T, class Ours>
+template <CopyKind way, class T, class Ours>
 void transpose(const PieceMatrix& matrix, Ours* ours) {
   constexpr size_t side = kSide<T>;
   const uint64_t length = matrix.rows;
   const auto ours_stride = static_cast<int64_t>(matrix.columns * sizeof(T));
   const uint64_t whole = length / side * side;
   const uint64_t line_bytes = length * sizeof(T);
-  const bool dense = way == Way::kScatterStreaming &&
+  const bool dense = way == CopyKind::kScatterStreaming &&
                      matrix.column_stride == static_cast<int64_t>(line_bytes) &&
                      (line_bytes | reinterpret_cast<uintptr_t>(matrix.base)) % 16 == 0;
   for (uint64_t first = 0; first < matrix.columns; first += side) {
@@ -117,7 +117,7 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
     uint64_t done = 0;
     for (; lines == side && done < whole; done += side) {
       Ours* const square = column + static_cast<int64_t>(done) * ours_stride;
-      if constexpr (way == Way::kGather) {
+      if constexpr (way == CopyKind::kGather) {
         transpose_square<T, false>(square, ours_stride, line + done * sizeof(T),
                                    matrix.column_stride);
       } else {
@@ -136,7 +136,7 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
 // ---- pieces as they are ------------------------------------------------------------------------
 
 // `fixed`: the size of a piece where the compiler shall know it.
-template <Way way, size_t fixed, class Ours>
+template <CopyKind way, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;
   struct Axis {
@@ -159,13 +159,13 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   }
 }
 
-template <Way way, class T, class Ours>
+template <CopyKind way, class T, class Ours>
 void copy_elements(const PieceMatrix& matrix, Ours* ours) {
   if (matrix.row_stride == sizeof(T)) return transpose<way, T>(matrix, ours);
   copy_pieces<way, sizeof(T)>(matrix, ours);
 }
 
-template <Way way, class Ours>
+template <CopyKind way, class Ours>
 void copy_matrix(const PieceMatrix& matrix, Ours* ours) {
   switch (matrix.piece_bytes) {
     case 1:
@@ -191,11 +191,13 @@ void copy_matrix(const PieceMatrix& matrix, Ours* ours) {
 
 }  // namespace
 
-void gather(const PieceMatrix& matrix, uint8_t* ours) { copy_matrix<Way::kGather>(matrix, ours); }
+void gather(const PieceMatrix& matrix, uint8_t* ours) {
+  copy_matrix<CopyKind::kGather>(matrix, ours);
+}
 
 void scatter(const PieceMatrix& matrix, const uint8_t* ours) {
-  if (copy_loop() == CopyLoop::kCached) return copy_matrix<Way::kScatter>(matrix, ours);
-  copy_matrix<Way::kScatterStreaming>(matrix, ours);
+  if (copy_loop() == CopyLoop::kCached) return copy_matrix<CopyKind::kScatter>(matrix, ours);
+  copy_matrix<CopyKind::kScatterStreaming>(matrix, ours);
   finish_stores();
 }
 

@@ -1,4 +1,4 @@
-// A new process makes slots where the last one had its blocks (node/inheritance.h).
+// A new process makes slots where the last one had its blocks (node/warm_restart.h).
 #include <algorithm>
 
 #include "memory/pool.h"

@@ -6,35 +6,35 @@ namespace kvstore {
 namespace {
 
 // What an audit has counted in the stripes.
-struct Census {
+struct AuditCounts {
   std::map<NamespaceId, std::pair<int64_t, int64_t>> by_namespace;  // blocks, bytes
   std::vector<uint32_t> busy_by_frame;
   uint64_t slots = 0, blocks = 0, leases = 0, pinned = 0, in_tier = 0;
   int64_t evictable = 0;
 };
 
-std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, Census* census) {
+std::string audit_stripe(const LockedStripe& stripe, const Policy& policy, AuditCounts* counted) {
   size_t ordered = 0;
   for (uint32_t id = 0; id < stripe->num_ids(); ++id) {
     const Entry& entry = stripe->entry(id);
     if (!entry.has(Entry::kInUse)) continue;
-    ++census->slots;
-    census->leases += entry.num_leases;
+    ++counted->slots;
+    counted->leases += entry.num_leases;
     const SlotHeader& header = stripe->header(id);
     if (entry.busy() && entry.size_class != kLargeClass)
-      ++census->busy_by_frame[header.offset / kFrameBytes];
+      ++counted->busy_by_frame[header.offset / kFrameBytes];
     if (header.key != entry.key) return "an entry's slot holds another key";
     if (crc32c(0, entry.parts().data(), entry.parts().size_bytes()) != header.content_id)
       return "a content id does not match its part table";
     if (!entry.live() && entry.num_leases == 0) return "a removed block without lease was kept";
     if (!entry.live()) continue;
-    ++census->blocks;
+    ++counted->blocks;
     if (!entry.has(Entry::kParked)) ++ordered;
-    if (!entry.busy()) ++census->evictable;
+    if (!entry.busy()) ++counted->evictable;
     if (!entry.busy() && entry.has(Entry::kParked)) return "an idle block is hidden from eviction";
-    if (entry.pinned()) ++census->pinned;
-    census->by_namespace[entry.name_space()].first += 1;
-    census->by_namespace[entry.name_space()].second += static_cast<int64_t>(header.length);
+    if (entry.pinned()) ++counted->pinned;
+    counted->by_namespace[entry.name_space()].first += 1;
+    counted->by_namespace[entry.name_space()].second += static_cast<int64_t>(header.length);
   }
   if (std::string problem = stripe->audit(); !problem.empty()) return problem;
   return ordered == policy.size() ? policy.audit() : "policy and entries differ in number";
@@ -50,8 +50,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
             options.policy == PolicyKind::kAdaptive),
       namespaces(tier),
       stripes(segment, seed),
-      departures(now),
-      change_log(stripes, departures, options.log_evictions),
+      eviction_records(now),
+      change_log(stripes, eviction_records, options.log_evictions),
       tier_index(tier, stripes, namespaces, change_log),
       order(segment.num_frames(), options.policy, clock),
       quotas(stripes, namespaces, order, segment.bytes(), options.pin_fraction),
@@ -98,8 +98,8 @@ void Blocks::note_refusal(const BlockKey& key, const Namespace& space) {
   Tenant* const tenant = space.tenant.load();
   const bool at_quota = tenant != nullptr && tenant->dram.has_quota() &&
                         quotas.may_evict(*tenant, clock.current()) != Quotas::MayEvict::kAnyBlock;
-  change_log.add_departure(stripes.lock(stripes.hash(key)), key, space,
-                           at_quota ? Cause::kRefusedQuota : Cause::kRefusedFull);
+  change_log.add_eviction_record(stripes.lock(stripes.hash(key)), key, space,
+                                 at_quota ? Cause::kRefusedQuota : Cause::kRefusedFull);
 }
 
 std::vector<Listed> Blocks::list(const Namespace& space) const {
@@ -133,7 +133,7 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
       });
       resynced += changes.events.size();
     }
-    if (changes.whole || !changes.events.empty() || !changes.departures.empty())
+    if (changes.whole || !changes.events.empty() || !changes.eviction_records.empty())
       all.push_back(std::move(changes));
   }
   return all;
@@ -165,39 +165,39 @@ uint64_t Blocks::mean_block_bytes() const {
 
 // Overdue blocks are room too, but not for a tenant at its quota. With a tier, a put only demotes.
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  const bool bounded = planned.in_force(BatchClock::at(now)) && tier_index.tier() == nullptr &&
+  const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;
 }
 
 std::string Blocks::audit(uint64_t grants, uint64_t leases) const {
-  Census census;
-  census.busy_by_frame.resize(segment_.num_frames());
+  AuditCounts counted;
+  counted.busy_by_frame.resize(segment_.num_frames());
   for (uint32_t number = 0; number < kStripes; ++number) {
     const LockedStripe stripe = stripes.lock_number(number);
-    census.in_tier += tier_index.size(stripe);
-    const std::string problem = audit_stripe(stripe, order.policy(stripe), &census);
+    counted.in_tier += tier_index.size(stripe);
+    const std::string problem = audit_stripe(stripe, order.policy(stripe), &counted);
     if (!problem.empty()) return "stripe " + std::to_string(number) + ": " + problem;
   }
-  if (census.leases != table.num_leased()) return "leases are miscounted";
-  if (census.leases != leases + replicas.num_lent()) return "table and sessions differ in leases";
-  if (census.pinned != quotas.num_pinned()) return "pins are miscounted";
-  if (census.evictable != table.num_evictable()) return "evictable blocks are miscounted";
+  if (counted.leases != table.num_leased()) return "leases are miscounted";
+  if (counted.leases != leases + replicas.num_lent()) return "table and sessions differ in leases";
+  if (counted.pinned != quotas.num_pinned()) return "pins are miscounted";
+  if (counted.evictable != table.num_evictable()) return "evictable blocks are miscounted";
   for (uint32_t frame = 0; frame < segment_.num_frames(); ++frame) {
-    if (census.busy_by_frame[frame] != order.frame(frame).busy.load())
+    if (counted.busy_by_frame[frame] != order.frame(frame).busy.load())
       return "a frame's held blocks are miscounted";
   }
-  const uint64_t held = census.slots + grants + replicas.num_reserved();
+  const uint64_t held = counted.slots + grants + replicas.num_reserved();
   if (const uint64_t taken = pool_.usage().slots; held != taken) {
     return "table and grants hold " + std::to_string(held) + " slots, the allocator gave " +
            std::to_string(taken);
   }
   for (const Namespace* const space : namespaces.all()) {
-    if (census.by_namespace[space->id] != std::pair(space->blocks.load(), space->bytes.load()))
+    if (counted.by_namespace[space->id] != std::pair(space->blocks.load(), space->bytes.load()))
       return "a namespace's usage is miscounted";
   }
   if (std::string problem = planned.audit(); !problem.empty()) return problem;
-  const std::string problem = tier_index.tier() ? tier_index.tier()->audit(census.in_tier) : "";
+  const std::string problem = tier_index.tier() ? tier_index.tier()->audit(counted.in_tier) : "";
   return problem.empty() ? pool_.audit() : problem;
 }
 

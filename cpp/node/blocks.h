@@ -3,12 +3,12 @@
 // locking rules. Threads: any. No part has a thread, reads a clock or waits; node.h does that.
 #pragma once
 
-#include "node/named_chains.h"
+#include "node/eviction_hints.h"
 #include "node/options.h"
+#include "node/registered_prefixes.h"
 #include "node/replicas.h"
 #include "node/scrubber.h"
 #include "node/timed_pins.h"
-#include "node/verdicts.h"
 #include "transfer/transport.h"
 
 namespace kvstore {
@@ -44,7 +44,7 @@ class Blocks {
   BatchClock clock;
   NamespaceRegistry namespaces;
   Stripes stripes;
-  Departures departures;
+  EvictionRecords eviction_records;
   ChangeLog change_log;
   PerStripe<Tombstones> tombstones;
   UseLog uses{clock};
@@ -53,10 +53,10 @@ class Blocks {
   Quotas quotas;
   PlannedOrder planned;
   Victims victims{segment_.num_frames(), stripes, clock, order, quotas, planned};
-  Verdicts verdicts{stripes, namespaces, planned, tier_index};
+  EvictionHints hints{stripes, namespaces, planned, tier_index};
   BlockTable table;
   TimedPins timed_pins{table, segment_.bytes()};
-  NamedChains chains;
+  RegisteredPrefixes chains;
   Evictor evictor;
   Replicas replicas;
   Scrubber scrubber;

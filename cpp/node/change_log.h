@@ -3,7 +3,7 @@
 // have gone, for this node and for the masters. Threads: any.
 #pragma once
 
-#include "demand/departures.h"
+#include "hit_stats/eviction_records.h"
 #include "node/report.h"
 #include "node/watches.h"
 #include "stripes/stripe.h"
@@ -14,29 +14,30 @@ struct StripeChanges {
   uint32_t stripe = 0;
   bool whole = false;  // It is a resync: the events name all blocks of the stripe.
   StripeItems<BlockEvent> events;
-  StripeItems<Departure> departures{};
+  StripeItems<EvictionRecord> eviction_records{};
 };
 
 class ChangeLog {
  public:
-  ChangeLog(const Stripes& stripes, Departures& departures, bool log_evictions)
-      : stripes_(stripes), departures_(departures), log_evictions_(log_evictions) {}
+  ChangeLog(const Stripes& stripes, EvictionRecords& eviction_records, bool log_evictions)
+      : stripes_(stripes), eviction_records_(eviction_records), log_evictions_(log_evictions) {}
 
   void add(const LockedStripe& stripe, const BlockKey& key, const Namespace& space, TierKind tier) {
     watches_.add(space, key);
     for (Log& log : logs_[stripe]) {
-      if (log.events.size() == kEventsMax) log = {false, {}, std::move(log.departures)};
+      if (log.events.size() == kEventsMax) log = {false, {}, std::move(log.eviction_records)};
       if (log.synced) log.events.push_back({key, tier});
     }
   }
   // The block has left the last tier, or was not let in.
-  void add_departure(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
-                     Cause cause) {
-    const Departure departure{block_name(key, space.seed), cause};
-    departures_.add(departure, monotonic_now());
+  void add_eviction_record(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
+                           Cause cause) {
+    const EvictionRecord eviction_record{block_name(key, space.seed), cause};
+    eviction_records_.add(eviction_record, monotonic_now());
     for (Log& log : logs_[stripe]) {
-      const bool listens = log.synced || !log.departures.empty();
-      if (listens && log.departures.size() < kEventsMax) log.departures.push_back(departure);
+      const bool listens = log.synced || !log.eviction_records.empty();
+      if (listens && log.eviction_records.size() < kEventsMax)
+        log.eviction_records.push_back(eviction_record);
     }
   }
   bool is_synced(const LockedStripe& stripe, size_t master) const {
@@ -46,7 +47,7 @@ class ChangeLog {
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
-            std::exchange(log.departures, {})};
+            std::exchange(log.eviction_records, {})};
   }
   void resync(std::optional<size_t> master = std::nullopt) {  // Without a master it means all.
     if (!master) watches_.lose_all();
@@ -75,10 +76,10 @@ class ChangeLog {
   struct Log {
     bool synced = false;  // The master has everything that came before `events`.
     StripeItems<BlockEvent> events;
-    StripeItems<Departure> departures;
+    StripeItems<EvictionRecord> eviction_records;
   };
   const Stripes& stripes_;
-  Departures& departures_;
+  EvictionRecords& eviction_records_;
   const bool log_evictions_;
   Watches watches_;
   PerStripe<std::array<Log, kMastersMax>> logs_;

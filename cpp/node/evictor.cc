@@ -50,9 +50,9 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
       (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
-  const Quotas::MayEvict verdict = victims_.may_evict(*tenant);
-  if (verdict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
-  if (verdict == Quotas::MayEvict::kNothing) return std::nullopt;
+  const Quotas::MayEvict hint = victims_.may_evict(*tenant);
+  if (hint == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
+  if (hint == Quotas::MayEvict::kNothing) return std::nullopt;
   // The tenant pays for its slot with its own blocks, of whatever size they are.
   for (uint64_t freed = 0;;) {
     if (freed >= length) {
@@ -273,7 +273,7 @@ bool Evictor::refill_reserves() {
 }
 
 uint64_t Evictor::spare_bytes() const {
-  uint64_t bytes = victims_.unwanted_bytes();
+  uint64_t bytes = victims_.evict_first_bytes();
   for (const Shape& shape : victims_.shapes_in_use())
     bytes -= std::min(bytes, reserve_lacks(shape) * shape_bytes(shape));
   return bytes;

@@ -40,7 +40,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
   if (options.kept_pool.size() == 2) {
     std::string why;
     kept_data = Descriptor(options.kept_pool[0]);
-    kept = Inheritance::claim(kept_data, Descriptor(options.kept_pool[1]), options, &why);
+    kept = WarmRestart::claim(kept_data, Descriptor(options.kept_pool[1]), options, &why);
     if (kept == nullptr) {
       kept_data.reset();  // The new pool needs its memory.
       add_notice("warning", "the kept pool is not used, and DRAM begins empty: " + why);
@@ -84,10 +84,10 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
   const uint32_t kept_frames =
       kept == nullptr ? 0 : std::min(kept->head().populated_frames, segment_->num_frames());
   pool_.add_frames(0, kept_frames);
-  if (kept != nullptr) inheritance_.take_slots(std::move(kept));
+  if (kept != nullptr) warm_restart_.take_slots(std::move(kept));
   if (!options.threads) {
     limits_.random = [] { return random_id().high; };
-    demand_.curve.stop();
+    hit_stats_.curve.stop();
     pool_.add_frames(kept_frames, segment_->num_frames() - kept_frames);
     if (tier_ != nullptr) tier_->start(blocks_.tier_index, [] {}, [] {});
     return;
@@ -119,13 +119,13 @@ void Node::stop() {
     stopping_ = true;
   }
   prefetcher_.stop();
-  demand_.curve.stop();
+  hit_stats_.curve.stop();
   evict_.notify_all();
   room_.notify_all();
   scrub_.notify_all();
   grow_.notify_all();
-  inherit_.notify_all();
-  for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &heir_}) {
+  warm_restart_due_.notify_all();
+  for (std::thread* thread : {&populator_, &evictor_, &scrubber_, &warm_restart_thread_}) {
     if (thread->joinable()) thread->join();
   }
 }
@@ -146,7 +146,7 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
   if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
-    inheritance_.note_removal_of_all(*counted);
+    warm_restart_.note_removal_of_all(*counted);
     if (blocks_.table.remove_all(*counted) > 0)
       add_notice("warning",
                  "this node has missed upserts, so it has dropped the objects of their namespace");
@@ -157,11 +157,11 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
 }
 
 // The masters know when a dead disk returns that it has been away.
-bool Node::make_removals_last(Nanos patience) {
+bool Node::make_removals_last(Nanos timeout) {
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
-  const Nanos turn = (patience > 0 ? std::min(patience, kJournalTimeout) : kJournalTimeout) / 3;
+  const Nanos turn = (timeout > 0 ? std::min(timeout, kJournalTimeout) : kJournalTimeout) / 3;
   for (int i = 0; i < 3 && !stale_mark_.is_stored(); ++i) {
     if (tier_->wait_durable(monotonic_now() + turn)) return true;
     stale_mark_.want();
@@ -187,8 +187,8 @@ NodeLoad Node::load(Nanos now) {
 }
 
 void Node::apply(const wire::EvictionPlan& plan, Nanos now) {
-  blocks_.verdicts.apply(plan, now);
-  if (!std::ranges::all_of(plan.verdicts, &wire::Verdict::wanted)) wake_evictor();
+  blocks_.hints.apply(plan, now);
+  if (!std::ranges::all_of(plan.hints, &wire::EvictionHint::retain)) wake_evictor();
 }
 
 std::shared_ptr<Session> Node::open_session(const std::string& namespace_digest,
@@ -376,7 +376,7 @@ void Node::end_expired(Nanos now) try {
     const Namespace* const space = blocks_.namespaces.find(digest);
     return space != nullptr && (space->blocks.load() > 0 || space->ssd_bytes.load() > 0);
   };
-  demand_.end_idle(has_blocks, timing.idle_namespace, now);
+  hit_stats_.end_idle(has_blocks, timing.idle_namespace, now);
 } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the next round tries again.
 }
 
@@ -463,7 +463,7 @@ std::string Node::describe_shortage(uint64_t length) {
                      std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
                      std::to_string(blocks_.table.num_leased()) + " leased, " +
                      mib_text(limits_.view_bytes.load()) + " held by views";
-  if (inheritance_.pending()) text += "; the blocks of the last process wait for a master";
+  if (warm_restart_.pending()) text += "; the blocks of the last process wait for a master";
   const std::lock_guard lock(mutex_);
   if (!population_error_.empty()) text += "; the pool stopped growing: " + population_error_;
   return text;
@@ -487,7 +487,7 @@ std::string Node::audit() {
   std::string problem;
   for (int look = 0; look < kAudits; ++look) {
     if (look > 0) std::this_thread::sleep_for(std::chrono::milliseconds(look));
-    auto [granted, leased] = inheritance_.grants_and_leases();
+    auto [granted, leased] = warm_restart_.grants_and_leases();
     for (const auto& session : sessions()) leased += session->num_leased();
     problem = blocks_.audit(granted + num_granted() + late_slots_.count(), leased);
     if (problem.empty()) return planner_.audit();

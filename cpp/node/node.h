@@ -6,10 +6,9 @@
 // Owns: everything below it. It outlives its stores; a view keeps it alive.
 #pragma once
 
-#include "demand/demand.h"
 #include "gpu/pool_pin.h"
+#include "hit_stats/hit_stats.h"
 #include "memory/copier.h"
-#include "node/inheritance.h"
 #include "node/node_holdings.h"
 #include "node/own_planner.h"
 #include "node/prefetcher.h"
@@ -17,6 +16,7 @@
 #include "node/session.h"
 #include "node/ssd_tier.h"
 #include "node/stale_mark.h"
+#include "node/warm_restart.h"
 #include "values/upsert_counter.h"
 
 namespace kvstore {
@@ -45,7 +45,7 @@ class Node {
   const std::vector<std::string>& dead_disks() const { return dead_disks_; }  // as in NodeOptions
   StaleMark& stale_mark() { return stale_mark_; }
   // Returns whether a restart cannot undo the removals so far. Their caller has so much `patience`.
-  bool make_removals_last(Nanos patience);
+  bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
   Segment& segment() { return *segment_; }
@@ -53,7 +53,7 @@ class Node {
   PoolPin& pin() { return pin_; }  // for a GPU of this process
   Blocks& blocks() { return blocks_; }
   OwnPlanner& planner() { return planner_; }
-  Demand& demand() { return demand_; }
+  HitStats& hit_stats() { return hit_stats_; }
   Nanos ssd_wait() const { return ssd_wait_; }  // of a call that carries no deadline
   PolicyKind policy() const { return holdings_.policy(); }
   Copier& copier() { return copier_; }
@@ -67,12 +67,12 @@ class Node {
   // ---- restarts (node_restart.cc)
   bool keeps_pool() const { return keep_pool_ns_ > 0; }
   uint64_t pool_id() const { return pool_id_; }  // It is never 0, and stays with a kept pool.
-  Inheritance& inheritance() { return inheritance_; }
+  WarmRestart& warm_restart() { return warm_restart_; }
   Nanos keeps_pool_for() const { return keep_pool_ns_; }
   // Without a cluster it serves the kept blocks at once. In one, member/restoration.h decides.
-  void inherit();
+  void restore_kept();
   void serve_kept_blocks();
-  bool is_restoring() const { return inheritance_.pending() || (tier_ && tier_->held_back()); }
+  bool is_restoring() const { return warm_restart_.pending() || (tier_ && tier_->held_back()); }
   // Returns a descriptor of the pool for this session's client alone. Throws length_error.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
@@ -136,7 +136,7 @@ class Node {
   Blocks blocks_;
   OwnPlanner planner_{blocks_, segment_->bytes()};
   NodeHoldings holdings_;
-  Demand demand_{holdings_, blocks_.departures, false};
+  HitStats hit_stats_{holdings_, blocks_.eviction_records, false};
   LateSlots late_slots_{segment_, pool_};
   Promoter promoter_{*segment_, blocks_, late_slots_};
   Prefetcher prefetcher_{blocks_, segment_->bytes(), std::bind_front(&Node::prefetch, this)};
@@ -145,7 +145,7 @@ class Node {
   Loans loans_;
   ReportRounds report_rounds_;
   ReplicationState replication_;
-  Inheritance inheritance_{*segment_, pool_, blocks_, copier_};
+  WarmRestart warm_restart_{*segment_, pool_, blocks_, copier_};
   const uint64_t dram_bytes_, pool_id_;
   const Nanos keep_pool_ns_;
 
@@ -178,8 +178,8 @@ class Node {
   std::thread evictor_;
   std::condition_variable scrub_;  // only to stop
   std::thread scrubber_;
-  std::condition_variable inherit_;  // only to stop
-  std::thread heir_;
+  std::condition_variable warm_restart_due_;  // only to stop
+  std::thread warm_restart_thread_;
 };
 
 // Around whatever takes or makes room: while one lives, nobody concludes that none will come.

@@ -1,7 +1,7 @@
 // A node's blocks as the study of its demand sees them. Threads: any.
 #pragma once
 
-#include "demand/holdings.h"
+#include "hit_stats/holdings.h"
 #include "node/blocks.h"
 #include "node/ssd_tier.h"
 

@@ -1,4 +1,4 @@
-// How a node takes over the pool of the process before it, and hands it on (node.h, inheritance.h).
+// How a node takes over the pool of the process before it, and hands it on (node.h, warm_restart.h).
 #include <stdexcept>
 
 #include "node/node.h"
@@ -13,20 +13,21 @@ constexpr Nanos kLateReadsWait = 2'000 * kMillisecond;
 
 }  // namespace
 
-void Node::inherit() {
-  if (!inheritance_.pending()) return;
-  inheritance_.restore_namespaces();
+void Node::restore_kept() {
+  if (!warm_restart_.pending()) return;
+  warm_restart_.restore_namespaces();
   if (!blocks_.clock.timed()) serve_kept_blocks();
-  if (inheritance_.held_bytes() > 0) heir_ = std::thread([this] { free_holds_in_background(); });
+  if (warm_restart_.held_bytes() > 0)
+    warm_restart_thread_ = std::thread([this] { free_holds_in_background(); });
 }
 
 void Node::serve_kept_blocks() {
-  if (!inheritance_.pending()) return;
+  if (!warm_restart_.pending()) return;
   const RoomChange change(*this);
-  const uint64_t offered = inheritance_.commit();
+  const uint64_t offered = warm_restart_.commit();
   add_notice("info", "the kept pool serves " +
-                         std::to_string(blocks_.table.counters().inherited.load()) + " of its " +
-                         std::to_string(offered) + " blocks");
+                         std::to_string(blocks_.table.counters().restored_from_pool.load()) +
+                         " of its " + std::to_string(offered) + " blocks");
   room_freed();
 }
 
@@ -34,10 +35,10 @@ void Node::free_holds_in_background() {
   std::unique_lock lock(mutex_);
   for (bool holds = true; holds && !stopping_;) {
     lock.unlock();
-    holds = inheritance_.free_holds();
+    holds = warm_restart_.free_holds();
     room_freed();
     lock.lock();
-    if (holds) inherit_.wait_for(lock, kLookAtHolds, [this] { return stopping_; });
+    if (holds) warm_restart_due_.wait_for(lock, kLookAtHolds, [this] { return stopping_; });
   }
 }
 
@@ -66,11 +67,11 @@ Descriptor Node::write_manifest(std::string* error) {
     return {};
   }
   const Nanos now = monotonic_now();
-  return inheritance_.write_manifest({.dram_bytes = dram_bytes_,
-                                      .pool_id = pool_id_,
-                                      .written = now,
-                                      .expires = later(now, keep_pool_ns_)},
-                                     kept_sessions_, error);
+  return warm_restart_.write_manifest({.dram_bytes = dram_bytes_,
+                                       .pool_id = pool_id_,
+                                       .written = now,
+                                       .expires = later(now, keep_pool_ns_)},
+                                      kept_sessions_, error);
 }
 
 }  // namespace kvstore

@@ -34,7 +34,7 @@ void OwnPlanner::step(Nanos now) {
   place_ = 0;
   try {
     if (plan_ == nullptr) plan_ = std::make_unique<Plan>(*this, random_id().high);
-    spaces_ = blocks_.verdicts.spaces();
+    spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
     // After a clear the whole plan has to go, which takes many steps.
@@ -45,7 +45,7 @@ void OwnPlanner::step(Nanos now) {
       scrubbed_at_ = now_;
     }
     while (victims_left > 0 && plan_->evict_one()) --victims_left;
-    blocks_.verdicts.apply(terms_of(*plan_, now_), now_);
+    blocks_.hints.apply(terms_of(*plan_, now_), now_);
   } catch (const std::bad_alloc&) {
     plan_.reset();
     add_notice("warning", "the adaptive policy ran out of memory, and learns anew");
@@ -60,9 +60,9 @@ void OwnPlanner::take_changes() {
     const StripeChanges changes =
         blocks_.change_log.take(blocks_.stripes.lock_number(number), kLog);
     for (const BlockEvent& event : changes.events) {
-      const auto wanted = plan_->moved(event.key, event.tier != TierKind::kNone);
-      if (wanted && event.tier == TierKind::kMemory)
-        blocks_.verdicts.judge(event.key, wanted, spaces_, now_, place_++);
+      const auto retain = plan_->moved(event.key, event.tier != TierKind::kNone);
+      if (retain && event.tier == TierKind::kMemory)
+        blocks_.hints.classify(event.key, retain, spaces_, now_, place_++);
     }
   }
 }
@@ -76,16 +76,16 @@ Plan::Room OwnPlanner::room() const {
 
 bool OwnPlanner::holds(const BlockKey& key) {
   for (size_t rank = 0; rank < num_shards(key); ++rank) {
-    if (!blocks_.verdicts.judge(shard_of(key, rank), std::nullopt, spaces_, now_, 0)) return false;
+    if (!blocks_.hints.classify(shard_of(key, rank), std::nullopt, spaces_, now_, 0)) return false;
   }
   return true;
 }
 
-std::vector<bool> OwnPlanner::judge(std::span<const BlockKey> keys, bool wanted) {
+std::vector<bool> OwnPlanner::classify(std::span<const BlockKey> keys, bool retain) {
   std::vector<bool> held(keys.size(), true);
   for (size_t i = 0; i < keys.size(); ++i) {
     for (size_t rank = 0; rank < num_shards(keys[i]); ++rank) {
-      if (!blocks_.verdicts.judge(shard_of(keys[i], rank), wanted, spaces_, now_, place_++))
+      if (!blocks_.hints.classify(shard_of(keys[i], rank), retain, spaces_, now_, place_++))
         held[i] = false;
     }
   }

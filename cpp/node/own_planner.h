@@ -24,7 +24,7 @@ class OwnPlanner final : public Plan::Store {
 
  private:
   bool holds(const BlockKey& key) override;
-  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override;
+  std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) override;
   void step(Nanos now);
   void take_changes();
   Plan::Room room() const;
@@ -38,7 +38,7 @@ class OwnPlanner final : public Plan::Store {
   std::mutex mutex_;
   // Guarded by mutex_.
   std::unique_ptr<Plan> plan_;
-  Verdicts::Spaces spaces_;
+  EvictionHints::Spaces spaces_;
   Nanos now_ = 0, scrubbed_at_ = 0;
   size_t place_ = 0;
 };

@@ -8,7 +8,7 @@ constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
 // A load of the same blocks waits for their promotion, so that must not take long.
 constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
 constexpr size_t kPrefetchKeysMax = size_t{1} << 20;  // Further blocks are promoted by their loads.
-constexpr Nanos kPrefetchLife = 60'000 * kMillisecond;
+constexpr Nanos kPrefetchTtl = 60'000 * kMillisecond;
 constexpr std::chrono::milliseconds kLookAtReads{50};
 
 }  // namespace
@@ -29,7 +29,7 @@ void Prefetcher::add(KeySpan keys, const Namespace& space) {
     const auto block = blocks_.tier_index.use_demoted(name, make_stamp(number, i));
     if (!block || block->record.length > unread_bytes_max_) return true;
     if (batches.empty() || batches.back().bytes + block->record.length > batch_bytes_max_)
-      batches.push_back({.space = &space, .expires = now + kPrefetchLife});
+      batches.push_back({.space = &space, .expires = now + kPrefetchTtl});
     batches.back().keys.push_back(name.key);
     batches.back().bytes += block->record.length;
     return true;
@@ -79,7 +79,7 @@ void Prefetcher::promote(Batch batch) {
   if (limits.passed()) return;
   promote_(batch.keys, *batch.space, {monotonic_now() + kPrefetchTimeout, &stopping_});
   touch(std::exchange(batch.chain, {}), *batch.space);
-  batch.expires = monotonic_now() + kPrefetchLife;
+  batch.expires = monotonic_now() + kPrefetchTtl;
   unread_.push_back(std::move(batch));
 }
 

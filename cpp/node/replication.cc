@@ -93,10 +93,10 @@ void ReplicationState::note_drain(uint32_t number, const wire::DrainProgress& pr
   if (number != 0 && number == drain_.number) drain_.progress = progress;
 }
 
-void ReplicationState::note_moved(uint64_t survey, std::span<const BlockKey> keys) {
+void ReplicationState::note_moved(uint64_t scan, std::span<const BlockKey> keys) {
   const std::lock_guard lock(mutex_);
   if (drain_.scope != Replicas::Scope::kAll) return;
-  if (std::exchange(moved_in_survey_, survey) != survey) moved_.clear();
+  if (std::exchange(moved_in_scan_, scan) != scan) moved_.clear();
   moved_.insert(moved_.end(), keys.begin(), keys.end());
 }
 

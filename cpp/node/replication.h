@@ -53,7 +53,7 @@ class ReplicationState {
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
   // The master names the blocks that other nodes have taken over, anew in each survey of the drain.
-  void note_moved(uint64_t survey, std::span<const BlockKey> keys);
+  void note_moved(uint64_t scan, std::span<const BlockKey> keys);
   std::vector<BlockKey> take_moved();  // There are none unless an operator has begun the drain.
 
   // ---- a dry run of a drain
@@ -66,7 +66,7 @@ class ReplicationState {
   void begin_dry_run();
   void end_dry_run(wire::DrainStage stage, const wire::DryRun& result = {});
 
-  std::atomic<uint64_t> roster{0};  // as in the last reply of a master
+  std::atomic<uint64_t> member_records{0};  // as in the last reply of a master
 
  private:
   static constexpr size_t kCounters = size_t{1} << 16;
@@ -85,7 +85,7 @@ class ReplicationState {
   Drain drain_;
   uint32_t num_drains_ = 0;
   DryRun dry_run_;
-  uint64_t moved_in_survey_ = 0;
+  uint64_t moved_in_scan_ = 0;
   std::vector<BlockKey> moved_;
 };
 

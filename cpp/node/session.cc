@@ -28,16 +28,16 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   // The whole chain is touched, the part the engine already had included, the head as the youngest:
   // a parent never becomes older than its child. From the head down, so that this holds at every
   // moment too. Of a long head only the last block is; its chain's stamp stands for the rest.
-  std::optional<NamedChain> named;
-  const size_t left_out = request.has_long_head() ? request.skip - 1 : 0;
+  std::optional<RegisteredPrefix> named;
+  const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), head = keys.first(request.skip - left_out);
   batch->skipped_depth = request.omitted + left_out;
-  if (request.has_long_head()) {
+  if (request.has_long_prefix()) {
     named = resume_chain(request, now);
     batch->parent_held = blocks_.chains.add(*named, blocks_.stripes.name(head[0], space_),
                                             batch->skipped_depth, false);
   } else {
-    batch->parent_held = touch_head(head, batch->skipped_depth, number);
+    batch->parent_held = touch_prefix(head, batch->skipped_depth, number);
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
   const size_t count = request.keys.size() - request.skip;
@@ -67,8 +67,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   }
   if (named) {
     for (size_t i = 0; i < count; ++i) {
-      NamedChains::append(*named, batch->items[i].key, request.omitted + request.skip + i,
-                          batch->statuses[i] <= Status::kExists);
+      RegisteredPrefixes::append(*named, batch->items[i].key, request.omitted + request.skip + i,
+                                 batch->statuses[i] <= Status::kExists);
     }
     blocks_.chains.keep(space_, std::move(*named), now);
   }
@@ -84,7 +84,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
 }
 
 // Returns whether its last block is held.
-bool Session::touch_head(KeySpan head, size_t first_depth, uint64_t number) {
+bool Session::touch_prefix(KeySpan head, size_t first_depth, uint64_t number) {
   bool held = true;
   blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
     const size_t depth = std::min(first_depth + i, kBatchBlocksMax - 1);
@@ -96,11 +96,11 @@ bool Session::touch_head(KeySpan head, size_t first_depth, uint64_t number) {
 }
 
 // A put that finds its chain unknown names it with the keys that it has.
-NamedChain Session::resume_chain(const PutRequest& request, Nanos now) {
-  const uint64_t id = request.after.value_or(request.head_id());
+RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
+  const uint64_t id = request.after.value_or(request.prefix_id());
   if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
     return std::move(*known);
-  NamedChain chain = blocks_.chains.begin(hands_over.load(), now);
+  RegisteredPrefix chain = blocks_.chains.begin(hands_over.load(), now);
   chain.has_lost = request.omitted > 0 && id != 0;
   const KeySpan head = request.keys.first(request.skip);
   blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
@@ -178,7 +178,7 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   // A new number: else everything used since the first try would be too young to make room.
   const uint64_t number = batch.put_at = blocks_.clock.next(now);
   if (!batch.skipped.empty())
-    batch.parent_held = touch_head(batch.skipped, batch.skipped_depth, number);
+    batch.parent_held = touch_prefix(batch.skipped, batch.skipped_depth, number);
   for (size_t i = 0; i < batch.items.size(); ++i) {
     GrantBatch::Item& item = batch.items[i];
     item.stamp = number << kDepthBits | (item.stamp & ((Stamp{1} << kDepthBits) - 1));
@@ -319,7 +319,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
   batch->reading = begin_read ? 1 : 0;
   batch->needs_pages = run && maps_pool;
   const uint64_t number = blocks_.clock.next(now);
-  touch_head(keys.first(skip), 0, number);
+  touch_prefix(keys.first(skip), 0, number);
   if (!run) batch->items.reserve(keys.size() - skip);
   const bool unsure = may_have_missed_upserts(now);
   size_t hits = 0;

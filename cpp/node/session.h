@@ -151,8 +151,8 @@ class Session {
   static constexpr size_t kGivenUpMax = 256;
   static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
-  bool touch_head(KeySpan head, size_t first_depth, uint64_t number);
-  NamedChain resume_chain(const PutRequest& request, Nanos now);
+  bool touch_prefix(KeySpan head, size_t first_depth, uint64_t number);
+  RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
   void begin_grace(GrantBatch& batch, std::span<const Status> results);

@@ -10,7 +10,7 @@ constexpr Nanos kLongGet = 5'000 * kMillisecond;  // A quota spares a get's bloc
 constexpr char kLabelKey = 't';                   // in the journal, before a digest
 
 TierRef to_tier(DiskRef ref) {
-  return {ref.life, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
+  return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
 }
 DiskRef to_disk(TierRef ref) {
   const auto low = static_cast<uint32_t>(ref.place);
@@ -83,14 +83,16 @@ std::optional<TierBlock> SsdTier::block_at(TierRef ref, const Namespace* only,
       disk_of(ref).find(to_disk(ref), only == nullptr ? nullptr : &only->digest, with_parts);
   if (!found) return std::nullopt;
   return TierBlock{ref, found->offset, std::move(found->record), disk_of(ref).on(),
-                   found->standing};
+                   found->eviction_class};
 }
 
 RecordUse SsdTier::touch(TierRef ref, Stamp stamp, uint8_t replicas) {
   return disk_of(ref).touch(to_disk(ref), stamp, replicas);
 }
 
-void SsdTier::judge(TierRef ref, Standing standing) { disk_of(ref).judge(to_disk(ref), standing); }
+void SsdTier::classify(TierRef ref, EvictionClass eviction_class) {
+  disk_of(ref).classify(to_disk(ref), eviction_class);
+}
 
 void SsdTier::protect(TierRef ref) { disk_of(ref).protect(to_disk(ref)); }
 
@@ -133,7 +135,7 @@ std::vector<DiskHistory> SsdTier::histories() const {
   std::vector<DiskHistory> all;
   for (const auto& [disk, runs] : disks_->runs()) {
     if (auto durable = runs.durable(); !durable.empty())
-      all.push_back({disk_ids[disk], std::move(durable), runs.roster_id()});
+      all.push_back({disk_ids[disk], std::move(durable), runs.membership_id()});
   }
   return all;
 }

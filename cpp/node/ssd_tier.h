@@ -40,7 +40,7 @@ class SsdTier final : public Tier {
   std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const override;
   RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) override;
   void follow(const PlanTerms& terms) override { disks_->follow(terms); }
-  void judge(TierRef ref, Standing standing) override;
+  void classify(TierRef ref, EvictionClass eviction_class) override;
   void protect(TierRef ref) override;
   void read(std::span<const TierBlock> blocks, const TierReader& reader) override;
   bool evicts(TierRef ref) const override;
@@ -57,8 +57,8 @@ class SsdTier final : public Tier {
   void begin_run() override;
   void wait_run_durable(Nanos deadline) override;
   std::vector<DiskHistory> histories() const override;
-  void remember_roster(uint64_t id) override {
-    disks_->note(DiskRuns::kRosterKey, journal_text(id));
+  void remember_membership(uint64_t id) override {
+    disks_->note(DiskRuns::kMembershipKey, journal_text(id));
   }
   void persist(const Namespace& space, Change change) override;
   bool wait_durable(Nanos deadline) override { return disks_->wait_journaled(deadline); }

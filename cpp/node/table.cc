@@ -35,7 +35,7 @@ Status BlockTable::commit(Committing block, Origin origin) {
   return status;
 }
 
-bool BlockTable::inherit(Committing block, EntryRef* lease) {
+bool BlockTable::restore_kept(Committing block, EntryRef* lease) {
   try {
     return insert(block, Origin::kRestart, lease) == Status::kOk;
   } catch (const std::bad_alloc&) {
@@ -112,7 +112,7 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
   // The copy is needless while the block is here, and gets its standing back when that leaves.
-  if (in_tier && planned_.on()) tier_index_.tier()->judge(*in_tier, Standing::kUnwanted);
+  if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
 }
@@ -137,7 +137,7 @@ void BlockTable::count_arrival(const Committing& block, Origin origin) {
   }
   if (block.hot) hot_bytes_.fetch_add(block.length, std::memory_order_relaxed);
   counters_.committed_bytes.fetch_add(block.length, std::memory_order_relaxed);
-  (origin == Origin::kRestart ? counters_.inherited : counters_.commits)
+  (origin == Origin::kRestart ? counters_.restored_from_pool : counters_.commits)
       .fetch_add(1, std::memory_order_relaxed);
 }
 
@@ -354,7 +354,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
     drop(stripe, id, Reason::kRemoved);
   } else if (in_tier) {
     log_.add(stripe, key, space, TierKind::kNone);
-    log_.add_departure(stripe, key, space, Cause::kRemoved);
+    log_.add_eviction_record(stripe, key, space, Cause::kRemoved);
     counters_.removals.fetch_add(1, std::memory_order_relaxed);
   }
   return id != kNotHere || in_tier;
@@ -445,15 +445,16 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   const bool evicted = reason == Reason::kEvicted;
   stripe->erase(id);
   const auto demoted = tier_index_.find(stripe, stripes_.name(entry.key, space));
-  const Standing standing = planned_.standing(stripe, id);
+  const EvictionClass eviction_class = planned_.eviction_class(stripe, id);
   if (demoted) {
     tier_index_.tier()->touch(*demoted, order_.stamp_of(stripe, id), stripe->replicas[id]);
-    if (planned_.on()) tier_index_.tier()->judge(*demoted, standing);
+    if (planned_.on()) tier_index_.tier()->classify(*demoted, eviction_class);
   }
   if (entry.has(Entry::kHotCopy)) hot_bytes_.fetch_sub(length, std::memory_order_relaxed);
   evicting_.store(evicted, std::memory_order_relaxed);
   log_.add(stripe, entry.key, space, demoted ? TierKind::kDisk : TierKind::kNone);
-  if (!demoted) log_.add_departure(stripe, entry.key, space, cause_of(reason, standing));
+  if (!demoted)
+    log_.add_eviction_record(stripe, entry.key, space, cause_of(reason, eviction_class));
   if (evicted) space.dram_evictions.fetch_add(1, std::memory_order_relaxed);
   if (!entry.busy()) num_evictable_.fetch_sub(1, std::memory_order_relaxed);
   if (entry.pinned()) quotas_.count_pin(stripe, id, space, -1);
@@ -473,10 +474,11 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
 }
 
 // To a plan both tiers are one, so what it gives up has lacked room on the SSD.
-Cause BlockTable::cause_of(Reason reason, Standing standing) const {
+Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    const bool given_up = standing == Standing::kUnwanted && planned_.in_force(clock_.current());
+    const bool given_up =
+        eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;
   }
   if (reason == Reason::kCorrupt) return Cause::kCorrupt;

@@ -54,8 +54,8 @@ struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
   std::atomic<uint64_t> requested{0}, hits{0};  // blocks asked for by match and get, and found
   std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
-  std::atomic<uint64_t> inherited{0};    // blocks of the last process
-  std::atomic<uint64_t> moved_bytes{0};  // by the compactor
+  std::atomic<uint64_t> restored_from_pool{0};  // blocks of the last process
+  std::atomic<uint64_t> moved_bytes{0};         // by the compactor
 };
 
 class BlockTable {
@@ -70,7 +70,7 @@ class BlockTable {
   Status commit(Committing block, Origin origin);
   // Commits a block of the last process, and leases it if `lease` is given. If that fails, the slot
   // stays the caller's.
-  bool inherit(Committing block, EntryRef* lease);
+  bool restore_kept(Committing block, EntryRef* lease);
   void abort(SlotId slot) { pool_.free(slot); }
 
   TierKind tier_of(const BlockName& name) const;
@@ -148,7 +148,7 @@ class BlockTable {
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);  // before the touch
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void sweep_stripe(uint32_t number, const Namespace* only);
-  Cause cause_of(Reason reason, Standing standing) const;
+  Cause cause_of(Reason reason, EvictionClass eviction_class) const;
   void become_busy(const LockedStripe& stripe, uint32_t id);  // before a count is raised
   void become_idle(const LockedStripe& stripe, uint32_t id);  // after a count was lowered
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);

@@ -25,7 +25,8 @@ std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp sta
   auto block = ref ? tier_->find(*ref) : std::nullopt;
   if (!block) return block;
   tier_->touch(block->ref, stamp, 1);
-  if (block->standing == Standing::kUnwanted) tier_->judge(block->ref, Standing::kLoose);
+  if (block->eviction_class == EvictionClass::kEvictFirst)
+    tier_->classify(block->ref, EvictionClass::kUnclassified);
   return block;
 }
 
@@ -102,7 +103,7 @@ void TierIndex::erase_if_cleared(const LockedStripe& stripe, const TierBlock& bl
   count_tier_bytes(name.space, -tier_->erase(block.ref, true));
   if (stripe->find(name) != kNotHere) return;
   log_.add(stripe, name.key, name.space, TierKind::kNone);
-  log_.add_departure(stripe, name.key, name.space, Cause::kCleared);
+  log_.add_eviction_record(stripe, name.key, name.space, Cause::kCleared);
 }
 
 std::set<const std::string*> TierIndex::over_quota() const {
@@ -125,7 +126,8 @@ bool TierIndex::lose(const TierBlock& block, bool evicted) {
   if (evicted) name.space.ssd_evictions.fetch_add(1, std::memory_order_relaxed);
   if (id != kNotHere) return true;
   log_.add(stripe, name.key, name.space, TierKind::kNone);
-  log_.add_departure(stripe, name.key, name.space, evicted ? Cause::kEvictedSsd : Cause::kCorrupt);
+  log_.add_eviction_record(stripe, name.key, name.space,
+                           evicted ? Cause::kEvictedSsd : Cause::kCorrupt);
   if (evicted) log_.add_evicted(name.key);
   return true;
 }

@@ -30,7 +30,7 @@ LocalTransport::LocalTransport(std::shared_ptr<Node> node, const std::string& na
                                uint64_t part_bytes)
     : node_(std::move(node)),
       session_(node_->open_session(namespace_digest, part_bytes)),
-      demand_(node_->demand().open(namespace_digest)) {
+      hit_stats_(node_->hit_stats().open(namespace_digest)) {
   if (session_ == nullptr)
     throw std::length_error("this node has no names left for another namespace or size of parts");
 }
@@ -229,21 +229,21 @@ Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
   Matched matched = leading_run(asked, ranks);
   blocks.table.counters().requested.fetch_add(asked.size(), std::memory_order_relaxed);
   blocks.table.counters().hits.fetch_add(matched.blocks, std::memory_order_relaxed);
-  node_->demand().count(*demand_, asked, matched.blocks, matched.on_disk, monotonic_now());
+  node_->hit_stats().count(*hit_stats_, asked, matched.blocks, matched.on_disk, monotonic_now());
   return matched;
 }
 
-bool LocalTransport::add_tally(const wire::Tally& tally) {
+bool LocalTransport::add_client_counters(const wire::ClientCounters& client_counters) {
   const Nanos now = monotonic_now();
-  if (!node_->demand().tally(*demand_, tally, now)) return false;
-  for (const wire::Prompt& prompt : tally.prompts) node_->planner().add(prompt, now);
+  if (!node_->hit_stats().client_counters(*hit_stats_, client_counters, now)) return false;
+  for (const wire::Prompt& prompt : client_counters.prompts) node_->planner().add(prompt, now);
   return true;
 }
 
 wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   const Matched matched = leading_run(keys, ranks);
   wire::Explained why =
-      node_->demand().explain(*demand_, keys.subspan(matched.blocks), true, monotonic_now());
+      node_->hit_stats().explain(*hit_stats_, keys.subspan(matched.blocks), true, monotonic_now());
   why.blocks = static_cast<uint32_t>(matched.blocks);
   why.on_disk = static_cast<uint32_t>(matched.on_disk);
   return why;
@@ -379,7 +379,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
     bool done = false, was_kept = false;
     switch (operation) {
       case KeyOperation::kRemove: {
-        const bool comes_pinned = node_->inheritance().note_removal(keys[depth], space);
+        const bool comes_pinned = node_->warm_restart().note_removal(keys[depth], space);
         done = blocks.table.remove(keys[depth], space, &was_kept);
         was_kept = was_kept || comes_pinned;
         session_->forget_pins(keys[depth]);
@@ -438,8 +438,8 @@ uint32_t LocalTransport::clear(uint32_t to) {
 }
 
 // What went must not come back with a restart.
-void LocalTransport::wait_journaled(Nanos patience) {
-  if (!node_->make_removals_last(patience)) throw NotJournaled();
+void LocalTransport::wait_journaled(Nanos timeout) {
+  if (!node_->make_removals_last(timeout)) throw NotJournaled();
 }
 
 uint32_t LocalTransport::raise_upsert_counter(uint32_t to) {
@@ -504,8 +504,8 @@ UsageReport LocalTransport::usage() {
       {"commits", counters.commits.load()},
       {"evictions", counters.evictions.load()},
       {"compacted_bytes", counters.moved_bytes.load()},
-      {"kept_blocks", counters.inherited.load()},
-      {"held_bytes", node_->inheritance().held_bytes()},
+      {"kept_blocks", counters.restored_from_pool.load()},
+      {"held_bytes", node_->warm_restart().held_bytes()},
       {"removals", counters.removals.load()},
       {"corrupt", counters.corrupt.load()},
       {"scrubbed", counters.scrubbed.load()},

@@ -38,7 +38,7 @@ class LocalTransport final : public Transport {
   void evict_by_lru(uint16_t before_wire) override {
     if (wire::kVersionMax < before_wire) session_->by_lru.store(true);
   }
-  void set_block_tokens(uint32_t tokens) override { demand_->note_block_tokens(tokens); }
+  void set_block_tokens(uint32_t tokens) override { hit_stats_->note_block_tokens(tokens); }
   std::string gpu_path() override { return node_->pin().describe(); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
@@ -104,10 +104,12 @@ class LocalTransport final : public Transport {
   uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  void tally(wire::Tally tally) override { add_tally(tally); }
-  bool add_tally(const wire::Tally& tally);  // as Demand::tally
-  wire::DemandIs demand() override {
-    const Demand& all = node_->demand();
+  void client_counters(wire::ClientCounters client_counters) override {
+    add_client_counters(client_counters);
+  }
+  bool add_client_counters(const wire::ClientCounters& client_counters);  // as HitStats::tally
+  wire::HitStatsReply hit_stats() override {
+    const HitStats& all = node_->hit_stats();
     return {all.spaces(monotonic_now()), all.curve.read(), all.period(monotonic_now())};
   }
   std::string audit() override { return node_->audit(); }
@@ -132,11 +134,11 @@ class LocalTransport final : public Transport {
   Matched count_match(KeySpan asked, uint16_t ranks);
   Matched leading_run(KeySpan keys, uint16_t ranks);
   bool pin(const BlockKey& key, bool keep, PinLimit limit);
-  void wait_journaled(Nanos patience = 0);
+  void wait_journaled(Nanos timeout = 0);
 
   const std::shared_ptr<Node> node_;
   const std::shared_ptr<Session> session_;
-  const std::shared_ptr<Demand::Space> demand_;
+  const std::shared_ptr<HitStats::Space> hit_stats_;
   std::mutex watch_mutex_;  // It guards the next two, since a peer may break the rule.
   std::shared_ptr<Watches::Changes> changes_;
   uint64_t num_watches_ = 0;

@@ -1,5 +1,5 @@
 // The blocks that want replicas, and have been put or used here. The master marks them as used on
-// their other nodes too, and restores missing replicas (master/copy_planner.h).
+// their other nodes too, and restores missing replicas (master/copy_scheduler.h).
 //
 // A use is logged only if it is the block's first in the current *period*, which is a fraction of the
 // eviction age. A put is logged late, since its client is still putting the other replicas.

@@ -45,16 +45,16 @@ void Plan::forget_if_needless(BlockId id) {
   records_[id].state = State::kVacant;
 }
 
-void Plan::judge(std::span<const BlockId> ids, bool wanted) {
+void Plan::classify(std::span<const BlockId> ids, bool retain) {
   if (ids.empty()) return;
   std::vector<BlockKey> keys;
   keys.reserve(ids.size());
   for (const BlockId id : ids) keys.push_back(records_[id].key);
-  const std::vector<bool> held = store_.judge(keys, wanted);
+  const std::vector<bool> held = store_.classify(keys, retain);
   for (size_t i = 0; i < ids.size(); ++i) {
     if (held[i]) set_state(ids[i], State::kHeld);
     if (!held[i] && records_[ids[i]].state == State::kHeld) set_state(ids[i], State::kLost);
-    if (!wanted && records_[ids[i]].state == State::kAwaited)
+    if (!retain && records_[ids[i]].state == State::kAwaited)
       awaited_victims_.emplace_back(ids[i], policy_.last_use(ids[i]));
     forget_if_needless(ids[i]);
   }
@@ -109,7 +109,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
     if (record.state == State::kLost) record.state = State::kAwaited;
     if (!link.was_kept) added.push_back(link.id);
   }
-  judge(added, true);
+  classify(added, true);
 }
 
 // While the plan is in force, its hits are the store's real ones.
@@ -124,7 +124,7 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     const bool in_lru = link.since && (own.lru.take(*link.since) || other.lru.take(*link.since));
     const State state = records_[link.id].state;
     const bool in_plan =
-        in_force() && state != State::kAwaited ? state == State::kHeld : link.was_kept;
+        is_active() && state != State::kAwaited ? state == State::kHeld : link.was_kept;
     if (depth >= skip && !link.since) ++never_seen;
     if (depth == lru_end && in_lru) ++lru_end;
     if (depth == plan_end && in_plan) ++plan_end;
@@ -135,9 +135,9 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
   }
   double capacity = 0;
   for (const auto& [number, share] : shares_) capacity += static_cast<double>(share.num_held);
-  lead_.count({static_cast<double>(links.size() - skip), static_cast<double>(never_seen),
-               static_cast<double>(plan_end) - static_cast<double>(lru_end)},
-              capacity);
+  selector_.count({static_cast<double>(links.size() - skip), static_cast<double>(never_seen),
+                   static_cast<double>(plan_end) - static_cast<double>(lru_end)},
+                  capacity);
   policy_.set_horizon(shares_[largest_share()].lru.horizon());
 }
 
@@ -145,7 +145,7 @@ void Plan::extended(std::span<const BlockKey> keys) {
   const auto first = keys.empty() ? ids_.end() : ids_.find(name_of(keys.front()));
   if (first == ids_.end()) return;
   BlockId parent = first->second;
-  std::vector<BlockId> wanted, unwanted;
+  std::vector<BlockId> retain, evict_first;
   for (const BlockKey& key : keys.subspan(1)) {
     const size_t known = ids_.size();
     const Link link = link_of(key);
@@ -154,12 +154,12 @@ void Plan::extended(std::span<const BlockKey> keys) {
       shares_[policy_.share_of(link.id)].lru.join(since);
       records_[link.id].tenant = records_[parent].tenant;
       records_[link.id].state = State::kAwaited;
-      (policy_.keeps(link.id) ? wanted : unwanted).push_back(link.id);
+      (policy_.keeps(link.id) ? retain : evict_first).push_back(link.id);
     }
     parent = link.id;
   }
-  judge(wanted, true);
-  judge(unwanted, false);
+  classify(retain, true);
+  classify(evict_first, false);
 }
 
 // ---- the store ---------------------------------------------------------------------------------
@@ -168,22 +168,22 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   const auto at = ids_.find(name_of(key));
   if (at == ids_.end()) return std::nullopt;
   const BlockId id = at->second;
-  const bool wanted = policy_.keeps(id);
+  const bool retain = policy_.keeps(id);
   if (arrived) set_state(id, State::kHeld);
   if (!arrived && records_[id].state == State::kHeld && !store_.holds(key)) {
-    note_loss(policy_.share_of(id), wanted);
+    note_loss(policy_.share_of(id), retain);
     set_state(id, State::kLost);
     forget_if_needless(id);
   }
-  return wanted;
+  return retain;
 }
 
 // More victims would not have helped a prompt that is too long for the store.
-void Plan::note_loss(AdaptivePolicy::Share number, bool wanted) {
+void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
-  if (wanted && in_force() && policy_.size(number) <= share.num_held)
+  if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }
 
@@ -218,7 +218,7 @@ std::optional<BlockKey> Plan::evict_one() {
   if (!victim) return std::nullopt;
   const BlockKey key = records_[*victim].key;
   policy_.evict(*victim, name_of(key));
-  judge({&*victim, 1}, false);
+  classify({&*victim, 1}, false);
   return key;
 }
 

@@ -5,7 +5,7 @@
 //   more are wanted than the store holds → adaptive.h names a victim, which is *unwanted*
 //
 // The store hears both verdicts, and follows them only while the plan is *in force*, which it is
-// while it measures more hits than LRU (lead.h). Otherwise it runs beside LRU as a simulation. Its
+// while it measures more hits than LRU (policy_selector.h). Otherwise it runs beside LRU as a simulation. Its
 // size is the number of its blocks that the store really holds, less some victims that are named
 // ahead. So block sizes, ranks, replicas and blocks that no match names all count without being
 // known here. A tenant at its quota replaces its own blocks, and so has a *share* of its own.
@@ -16,8 +16,8 @@
 #pragma once
 
 #include "policy/adaptive.h"
-#include "policy/lead.h"
 #include "policy/lru_shadow.h"
+#include "policy/policy_selector.h"
 #include "values/causes.h"
 #include "values/chain.h"
 
@@ -31,7 +31,7 @@ class Plan {
     virtual ~Store() = default;
     virtual bool holds(const BlockKey& key) = 0;
     // Gives the verdict to the holders, and returns which blocks are held.
-    virtual std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) = 0;
+    virtual std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) = 0;
   };
   using Tenant = AdaptivePolicy::Share;  // Zero stands for none.
   Plan(Store& store, uint64_t seed) : store_(store), seed_(seed) {}
@@ -55,8 +55,8 @@ class Plan {
   std::optional<BlockKey> evict_one();  // Names a victim if too many blocks are wanted.
   void scrub();  // Asks for some blocks again, since a dead node does not report what it has lost.
 
-  bool in_force() const { return lead_.in_force() && policy_.size() > 0; }
-  double gain() const { return lead_.gain(); }
+  bool is_active() const { return selector_.is_active() && policy_.size() > 0; }
+  double gain() const { return selector_.gain(); }
   Nanos horizon() const;  // LRU would have evicted what was last used before this time.
   Nanos oldest_use() const;
   std::string audit() const;
@@ -91,17 +91,17 @@ class Plan {
   AdaptivePolicy::Share largest_share() const;
   size_t capacity_of(const Share& share) const { return share.num_held + room_.free_blocks; }
   bool wants_too_many(AdaptivePolicy::Share number);
-  void note_loss(AdaptivePolicy::Share number, bool wanted);
+  void note_loss(AdaptivePolicy::Share number, bool retain);
   bool is_repeat(const BlockKey& end, Nanos time);
   void count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail);
-  void judge(std::span<const BlockId> ids, bool wanted);
+  void classify(std::span<const BlockId> ids, bool retain);
   void set_state(BlockId id, State state);
   void forget_if_needless(BlockId id);
 
   Store& store_;
   const uint64_t seed_;
   AdaptivePolicy policy_;
-  Lead lead_;
+  PolicySelector selector_;
   Room room_;
   std::unordered_map<uint64_t, BlockId> ids_;  // by name
   std::deque<Record> records_;                 // by id

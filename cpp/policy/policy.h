@@ -109,7 +109,7 @@ class Policy {
   bool rises(uint32_t id, bool used) const {  // to the next list
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // A long chain's later blocks take its stamp (node/named_chains.h). They go right behind the last
+  // A long chain's later blocks take its stamp (node/registered_prefixes.h). They go right behind the last
   // deep block of their batch, which this returns the place for; it is null for other stamps.
   struct Anchor {
     uint32_t id = kNone;

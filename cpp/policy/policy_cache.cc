@@ -43,7 +43,7 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
   }
   // The plan may have given up the prompt's tail before it came, and that goes first.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
-    set_verdict(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
+    set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);
   return used;
 }
@@ -58,8 +58,8 @@ void PolicyCache::remove_if(const std::function<bool(uint64_t name)>& goes) {
   });
   if (plan_ == nullptr) return;
   plan_ = std::make_unique<Plan>(*this, 0);
-  std::ranges::fill(verdicts_, 0);
-  unwanted_.clear();
+  std::ranges::fill(hints_, 0);
+  evict_first_.clear();
 }
 
 void PolicyCache::plan_for(std::span<const uint64_t> names, uint64_t time) {
@@ -72,35 +72,35 @@ void PolicyCache::plan_for(std::span<const uint64_t> names, uint64_t time) {
 
 bool PolicyCache::holds(const BlockKey& key) { return ids_.contains(name_of(key)); }
 
-std::vector<bool> PolicyCache::judge(std::span<const BlockKey> keys, bool wanted) {
+std::vector<bool> PolicyCache::classify(std::span<const BlockKey> keys, bool retain) {
   std::vector<bool> held(keys.size());
   for (size_t i = 0; i < keys.size(); ++i) {
     const auto at = ids_.find(name_of(keys[i]));
     held[i] = at != ids_.end();
-    if (held[i]) set_verdict(at->second, wanted);
+    if (held[i]) set_hint(at->second, retain);
   }
   return held;
 }
 
-void PolicyCache::set_verdict(uint32_t id, std::optional<bool> wanted) {
-  verdicts_.resize(names_.size());
-  if (verdicts_[id] > kWanted) unwanted_.erase(verdicts_[id]);
-  verdicts_[id] = !wanted ? 0 : *wanted ? kWanted : ++last_verdict_;
-  if (verdicts_[id] > kWanted) unwanted_.emplace(verdicts_[id], id);
+void PolicyCache::set_hint(uint32_t id, std::optional<bool> retain) {
+  hints_.resize(names_.size());
+  if (hints_[id] > kRetain) evict_first_.erase(hints_[id]);
+  hints_[id] = !retain ? 0 : *retain ? kRetain : ++last_hint_;
+  if (hints_[id] > kRetain) evict_first_.emplace(hints_[id], id);
 }
 
 void PolicyCache::evict(std::vector<uint64_t>* evicted) {
   unsigned list = rule_.first(kOnlyClass);
   while (!policy_.victim(kOnlyClass, list)) list = (list + 1) % rule_.num_lists();
   uint32_t id = *policy_.victim(kOnlyClass, list);
-  if (follows_plan() && verdicts_[id] != 0 && !unwanted_.empty()) id = unwanted_.begin()->second;
+  if (follows_plan() && hints_[id] != 0 && !evict_first_.empty()) id = evict_first_.begin()->second;
   policy_.erase(id, kOnlyClass);
   policy_.evicted(id, names_[id]);
   ids_.erase(names_[id]);
   evicted->push_back(names_[id]);
   vacant_.push_back(id);
   if (plan_ == nullptr) return;
-  set_verdict(id, std::nullopt);
+  set_hint(id, std::nullopt);
   plan_->moved(key_of(names_[id]), false);
 }
 

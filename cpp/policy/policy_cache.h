@@ -32,13 +32,13 @@ class PolicyCache final : public Plan::Store {
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
   void set_capacity(size_t capacity) { capacity_ = capacity; }  // The next use evicts down to it.
   void remove_if(const std::function<bool(uint64_t name)>& goes);  // The plan begins anew.
-  bool follows_plan() const { return plan_ != nullptr && plan_->in_force(); }
+  bool follows_plan() const { return plan_ != nullptr && plan_->is_active(); }
 
  private:
   bool holds(const BlockKey& key) override;
-  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override;
+  std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) override;
   void plan_for(std::span<const uint64_t> names, uint64_t time);
-  void set_verdict(uint32_t id, std::optional<bool> wanted);
+  void set_hint(uint32_t id, std::optional<bool> retain);
   void evict(std::vector<uint64_t>* evicted);
 
   PolicyRule rule_;
@@ -50,11 +50,11 @@ class PolicyCache final : public Plan::Store {
   std::unordered_map<uint64_t, uint32_t> ids_;
   std::vector<uint64_t> names_;  // by id
   std::vector<uint32_t> vacant_;
-  // For each id zero if the plan says nothing, kWanted, or its place among the unwanted blocks.
-  static constexpr uint64_t kWanted = 1;
-  std::vector<uint64_t> verdicts_;
-  std::map<uint64_t, uint32_t> unwanted_;
-  uint64_t last_verdict_ = kWanted;
+  // For each id zero if the plan says nothing, kRetain, or its place among the unwanted blocks.
+  static constexpr uint64_t kRetain = 1;
+  std::vector<uint64_t> hints_;
+  std::map<uint64_t, uint32_t> evict_first_;
+  uint64_t last_hint_ = kRetain;
 };
 
 }  // namespace kvstore

@@ -104,19 +104,19 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
 // A block's density is that of the best time for which it could be kept. From the oldest age down,
 // a stretch of ages takes in the next one while that is denser than itself.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
-  struct Stretch {
+  struct AgeRange {
     double hits, worth, ticks;  // for each block that enters it
   };
-  std::array<Stretch, kBins> later;
+  std::array<AgeRange, kBins> later;
   size_t num_later = 0;
   Densities result;
   double weight = 1;
   for (unsigned bin = kBins; bin-- > 0;) {
     if (bin >= bin_of(late)) weight /= kDiscountPerBin;
     const double hits = rates[bin] > 0 ? -std::expm1(-rates[bin] * width_of(bin)) : 0;
-    Stretch own{hits, hits * weight, hits > 0 ? hits / rates[bin] : width_of(bin)};
+    AgeRange own{hits, hits * weight, hits > 0 ? hits / rates[bin] : width_of(bin)};
     while (num_later > 0) {
-      const Stretch next = later[num_later - 1];
+      const AgeRange next = later[num_later - 1];
       if (next.worth * own.ticks < own.worth * next.ticks) break;
       const double left = 1 - own.hits;
       own = {own.hits + left * next.hits, own.worth + left * next.worth,

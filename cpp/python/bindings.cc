@@ -257,7 +257,7 @@ Store::Store(const std::shared_ptr<Node>& node, const std::string& digest, uint6
 
 Store::Store(std::unique_ptr<TransportChoice> choice)
     : pid_(getpid()),
-      way_(choice->current().name()),
+      transport_name_(choice->current().name()),
       local_(choice->current().local()),
       quick_(choice->current().quick()),
       choice_(choice.release(), [owner = pid_](TransportChoice* ended) {
@@ -472,7 +472,8 @@ PYBIND11_MODULE(_core, m) {
              self.blocks().stripes.for_each([&](const auto& one) { sum += one->num_lookups(); });
              return sum;
            })
-      .def("inherit", [](Node& self) { kvstore::without_gil_if(true, [&] { self.inherit(); }); })
+      .def("inherit",
+           [](Node& self) { kvstore::without_gil_if(true, [&] { self.restore_kept(); }); })
       .def("begin_keeping_pool", &Node::begin_keeping_pool)
       .def("write_manifest", &kvstore::write_manifest);
   m.def("host_memory", &kvstore::host_memory, py::arg("root") = "");
@@ -536,5 +537,5 @@ PYBIND11_MODULE(_core, m) {
   kvstore::bind_async(m, store);
   kvstore::bind_remote(m, store);
   kvstore::bind_admin(m, store);
-  kvstore::bind_demand(m, node, store);
+  kvstore::bind_hit_stats(m, node, store);
 }

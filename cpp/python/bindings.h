@@ -267,8 +267,9 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& way() {
-    if (!closed_.load()) way_ = choice_->current().name();  // a node that comes late decides it
-    return way_;
+    if (!closed_.load())
+      transport_name_ = choice_->current().name();  // a node that comes late decides it
+    return transport_name_;
   }
 
  private:
@@ -288,7 +289,7 @@ class Store {
   void finish_close();
 
   const pid_t pid_;
-  std::string way_;  // also after close()
+  std::string transport_name_;  // also after close()
   const bool local_;
   const bool quick_;
   std::shared_ptr<Node> node_;  // null where it is elsewhere
@@ -316,7 +317,7 @@ void bind_tenants(pybind11::module_& m, MasterClass& master);
 void bind_master(pybind11::module_& m);
 void bind_admin(pybind11::module_& m, StoreClass& store);
 void bind_disk(pybind11::module_& m, NodeClass& node);  // the SSD tier's journal
-void bind_demand(pybind11::module_& m, NodeClass& node, StoreClass& store);  // causes of misses
+void bind_hit_stats(pybind11::module_& m, NodeClass& node, StoreClass& store);  // causes of misses
 void bind_remote(pybind11::module_& m, StoreClass& store);  // a node elsewhere, and serving one
 
 }  // namespace kvstore

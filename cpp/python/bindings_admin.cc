@@ -78,10 +78,11 @@ py::tuple dry_run_at(const std::string& node, const std::string& token, const st
                      int64_t timeout_ns) {
   using py::literals::operator""_a;
   const auto [progress, found] = ask_to_drain(node, token, action, true, timeout_ns);
-  return py::make_tuple(to_python(progress)[0],
-                        py::dict("blocks"_a = found.blocks, "only_here"_a = found.only_here,
-                                 "only_here_bytes"_a = found.only_here_bytes,
-                                 "young"_a = found.young, "short"_a = found.short_blocks));
+  return py::make_tuple(
+      to_python(progress)[0],
+      py::dict("blocks"_a = found.blocks, "only_here"_a = found.only_here,
+               "only_here_bytes"_a = found.only_here_bytes, "young"_a = found.young,
+               "short"_a = found.under_replicated_blocks));
 }
 
 // Returns the sessions, and whether these are all.

@@ -100,7 +100,7 @@ std::shared_ptr<Transfer> Store::put_async(const py::buffer& keys,
   const PutRequest& whole = job->arguments.request;
   const bool ends_long = chain && whole.keys.size() >= kLongChainBlocks;
   return submit(work, Kind::kSave, buffers, owner,
-                {whole.has_long_head() ? whole.head_id() : 0, ends_long ? whole.end_id() : 0});
+                {whole.has_long_prefix() ? whole.prefix_id() : 0, ends_long ? whole.end_id() : 0});
 }
 
 std::shared_ptr<Transfer> Store::get_async(const py::buffer& keys,

@@ -44,7 +44,7 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
   return {};
 }
 
-std::unique_ptr<DeviceUse> DeviceArrays::mark(bool ordered) const {
+std::unique_ptr<DeviceUse> DeviceArrays::record_event(bool ordered) const {
   if (device_ == nullptr) return nullptr;
   // The self-test must not run inside a call's deadline. If it fails, the call says so.
   std::string unprepared;
@@ -60,7 +60,7 @@ std::unique_ptr<DeviceUse> DeviceArrays::mark(bool ordered) const {
   streams.erase(repeated.begin(), repeated.end());
   for (const uintptr_t stream : streams) {
     std::string error;
-    use->marks.push_back(device_->mark(stream, &error));
+    use->marks.push_back(device_->record_event(stream, &error));
     check_device(error);
   }
   return use;

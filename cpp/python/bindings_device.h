@@ -20,7 +20,7 @@ class DeviceArrays {
   const Device* device() const { return device_; }
   // Everything that these arrays' streams have been given until now. Null: no array is on a device.
   // A use that is not `ordered` waits for none of that.
-  std::unique_ptr<DeviceUse> mark(bool ordered = true) const;
+  std::unique_ptr<DeviceUse> record_event(bool ordered = true) const;
 
  private:
   const Device* device_ = nullptr;

@@ -22,9 +22,10 @@ Disks& ssd_of(Node& node) {
 Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 
 // (number, changes as (key, value or None))
-py::tuple news(Node& node, size_t disk, int64_t timeout_ns) {
+py::tuple batch(Node& node, size_t disk, int64_t timeout_ns) {
   Regions& ssd = ssd_of(node).disk(disk);
-  const Regions::News told = without_gil_if(true, [&] { return ssd.news(until(timeout_ns)); });
+  const Regions::JournalBatch told =
+      without_gil_if(true, [&] { return ssd.next_batch(until(timeout_ns)); });
   py::list changes;
   for (const JournalChange& change : told.changes) {
     py::object value = py::none();
@@ -47,7 +48,7 @@ py::object read_region(const std::string& bytes) {
                                  py::bytes(*record.space), record.version, record.length,
                                  py::bytes(record.text)));
   }
-  return py::make_tuple(table.life, blocks);
+  return py::make_tuple(table.generation, blocks);
 }
 
 std::vector<std::string> folders(Node& node) {
@@ -88,7 +89,7 @@ void bind_disk(py::module_& m, NodeClass& node) {
     const ServerThreads threads = default_threads(cpus, disks);
     return std::pair(threads.io, threads.slow);
   });
-  node.def("ssd_news", &news)
+  node.def("ssd_journal_batch", &batch)
       .def("ssd_words",
            [](Node& self, size_t disk, int64_t timeout_ns) {
              return without_gil_if(

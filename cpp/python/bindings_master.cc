@@ -157,23 +157,23 @@ void bind_members(MasterClass& master) {
            });
 }
 
-void bind_roster(MasterClass& master) {
-  master.def("await_roster", [](Master& self) { self.enrolment.await_store(); })
-      .def("roster_fd", [](Master& self) { return self.enrolment.event_fd(); })
-      .def("take_roster_writes",
+void bind_membership(MasterClass& master) {
+  master.def("await_membership", [](Master& self) { self.registry.await_store(); })
+      .def("membership_fd", [](Master& self) { return self.registry.event_fd(); })
+      .def("take_membership_writes",
            [](Master& self) {
-             const Roster::Writes writes = self.enrolment.take_writes();
+             const MemberRecords::Writes writes = self.registry.take_writes();
              py::dict values;
              for (const auto& [key, value] : writes.in_order)
                values[py::str(key)] = value ? py::object(py::bytes(*value)) : py::none();
              return py::make_tuple(writes.ticket, values);
            })
-      .def("on_roster_read",
-           [](Master& self, uint64_t ticket, const Roster::Stored& stored, bool rewound) {
-             return self.enrolment.on_read(ticket, stored, rewound, monotonic_now());
+      .def("on_membership_read",
+           [](Master& self, uint64_t ticket, const MemberRecords::Stored& stored, bool rewound) {
+             return self.registry.on_read(ticket, stored, rewound, monotonic_now());
            })
-      .def("on_roster_failure",
-           [](Master& self, std::string error) { self.enrolment.on_failure(std::move(error)); });
+      .def("on_membership_failure",
+           [](Master& self, std::string error) { self.registry.on_failure(std::move(error)); });
 }
 
 // A node is (epoch, capacity_bytes, host, suspect); its load is (age in seconds, free bytes) or None.
@@ -259,7 +259,7 @@ py::dict to_python(const wire::NodeState& state) {
   fields["eviction_age_s"] = state.load.known ? std::optional(age_s) : std::nullopt;
   fields["free_bytes"] = state.load.free_bytes;
   fields["draining"] = state.load.draining;
-  fields["short_blocks"] = state.short_blocks;
+  fields["short_blocks"] = state.under_replicated_blocks;
   fields["disk_capacity_bytes"] = state.disk_capacity_bytes;
   fields["disks_off"] = state.disks_off;
   for (size_t i = 0; i < wire::kCopyReasons; ++i)
@@ -275,7 +275,7 @@ void bind_master(py::module_& m) {
   bind_follower(m);
   MasterClass master(m, "Master");
   bind_members(master);
-  bind_roster(master);
+  bind_membership(master);
   bind_blocks(master);
   bind_tenants(m, master);
 }

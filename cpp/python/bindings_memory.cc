@@ -253,7 +253,7 @@ py::bytes gathered(const Buffers& buffers, size_t block) {
 Buffers::Buffers(py::handle blocks, const BufferRules& rules) {
   BlockReader reader(&exports_, rules, &blocks_);
   reader.read(blocks);
-  device_ = reader.on_device().mark();
+  device_ = reader.on_device().record_event();
 }
 
 Buffers::Buffers(std::vector<BlockMemory> blocks, std::vector<BlockMemory> marks,

@@ -149,7 +149,7 @@ std::shared_ptr<Buffers> Pages::buffers(const py::object& self, const py::array_
     marks.emplace_back(paged.mark_ + number * paged.page_stride_, 1);
   }
   return std::make_shared<Buffers>(std::move(blocks), std::move(marks),
-                                   paged.on_device_.mark(ordered), self);
+                                   paged.on_device_.record_event(ordered), self);
 }
 
 void Pages::move_unchecked(uintptr_t flat, bool to_gpu) const {
@@ -162,8 +162,9 @@ void Pages::move_unchecked(uintptr_t flat, bool to_gpu) const {
     spans.push_back({&blocks[i], 0, bytes, flat + i * bytes});
   }
   GpuCall call(*on_device_.device(), num_pages_ * bytes);
-  without_gil_if(
-      true, [&] { CallLane(call).move(spans, {}, to_gpu ? GpuFlow::kToGpu : GpuFlow::kFromGpu); });
+  without_gil_if(true, [&] {
+    CallStream(call).move(spans, {}, to_gpu ? GpuFlow::kToGpu : GpuFlow::kFromGpu);
+  });
   check_device(call.error());
 }
 

@@ -229,12 +229,13 @@ class ServerHandle {
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
     Server& telling = server();
-    const auto tell = [&telling](const std::string& level, const std::string& event, auto fields) {
-      telling.tell(level, event, std::move(fields));
+    const auto log_event = [&telling](const std::string& level, const std::string& event,
+                                      auto fields) {
+      telling.log_event(level, event, std::move(fields));
     };
     AgentOptions agent{node_,        epoch(),   machine_name(),
                        {},           copy_rate, hot_fraction,
-                       revocations_, tell,      [&telling] { telling.look_again(); }};
+                       revocations_, log_event, [&telling] { telling.look_again(); }};
     agent.release = KVSTORE_VERSION;
     agent.disks_full = disks_full_;
     for (const PathCounters& path : telling.paths()) agent.paths.push_back(path.address);

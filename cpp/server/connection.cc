@@ -25,10 +25,11 @@ constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
-      kMatch, kExists, kReserve, kReserveMore, kWrite,       kCommit, kPut,      kLookup,  kRedeem,
-      kGet,   kRead,   kRelease, kMakeView,    kTicket,      kVerify, kComplain, kApply,   kClear,
-      kList,  kUsage,  kLeave,   kSettle,      kLocate,      kNodes,  kCall,     kExplain, kDemand,
-      kWatch, kSever,  kDefer,   kChain,       kMatchGroups, kTally,  kProbe};
+      kMatch,  kExists,   kReserve, kReserveMore, kWrite,          kCommit,   kPut,
+      kLookup, kRedeem,   kGet,     kRead,        kRelease,        kMakeView, kTicket,
+      kVerify, kComplain, kApply,   kClear,       kList,           kUsage,    kLeave,
+      kSettle, kLocate,   kNodes,   kCall,        kExplain,        kHitStats, kWatch,
+      kSever,  kDefer,    kChain,   kMatchGroups, kClientCounters, kProbe};
   return std::ranges::count(kAllowed, type) > 0;
 }
 
@@ -53,7 +54,7 @@ Connection::~Connection() {
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
-  const bool told = over();
+  const bool logged = over();
   // A client that severs this connection sends its slice again, so a read must have ended by then.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
@@ -61,8 +62,9 @@ Connection::~Connection() {
   if (const auto fetch = fetching_.lock()) *fetch = std::move(ending);
   ending.reset();
   const bool ended = parts_.peers.lost(*peer_, id_);
-  if (!told && !peer_->listed.of_tool && (ended || control_))
-    parts_.tell("info", ended ? "session ended" : "session without a connection", peer_->named());
+  if (!logged && !peer_->listed.of_tool && (ended || control_))
+    parts_.log_event("info", ended ? "session ended" : "session without a connection",
+                     peer_->named());
   if (ended) parts_.sweep();
 }
 
@@ -71,13 +73,14 @@ Connection::~Connection() {
 void Connection::log_unfinished_handshake() {
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
-    parts_.tell("info", "connection closed", named("the client hung up during the handshake"));
+    parts_.log_event("info", "connection closed", named("the client hung up during the handshake"));
     return;
   }
   parts_.counters.refused.fetch_add(1);
-  parts_.tell("warning", "connection refused",
-              named("a client before 0.3 hung up during the handshake; if that repeats, compare "
-                    "its token"));
+  parts_.log_event(
+      "warning", "connection refused",
+      named("a client before 0.3 hung up during the handshake; if that repeats, compare "
+            "its token"));
 }
 
 LogFields Connection::named(const std::string& why) const {
@@ -96,7 +99,7 @@ bool Connection::token_expired(Nanos now) {
     return false;
   expired_at_ = now;
   if (control_)
-    parts_.tell("info", "connection closed", named("its token was rotated out or revoked"));
+    parts_.log_event("info", "connection closed", named("its token was rotated out or revoked"));
   return true;
 }
 
@@ -154,7 +157,7 @@ bool Connection::advance(Nanos now) {
 bool Connection::tick(Nanos now) {
   if (now >= std::min({deadline_, still_, loans_.empty() ? kNever : loans_.front().deadline})) {
     parts_.counters.stalled.fetch_add(1);
-    parts_.tell("warning", "connection stalled", named(""));
+    parts_.log_event("warning", "connection stalled", named(""));
     ended_here_ = true;
     return false;
   }
@@ -325,7 +328,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
     const std::string why =
         "it takes no tenant's token until it knows which are revoked; a node waits for its "
         "master, and a master for etcd";
-    parts_.tell("warning", "connection closed", named(why));
+    parts_.log_event("warning", "connection closed", named(why));
     return refuse(wire::Why::kStopping, why);
   };
 }
@@ -405,8 +408,8 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
     LogFields fields = peer_->named();
     fields.emplace_back("memory", maps_memory ? "mapped by " + peer_->process.name() : "no");
     if (!peer_->listed.of_tool)
-      parts_.tell("info", entered.taken_over ? "session taken over" : "session opened",
-                  std::move(fields));
+      parts_.log_event("info", entered.taken_over ? "session taken over" : "session opened",
+                       std::move(fields));
     if (maps_memory && !entered.taken_over) parts_.watch(peer_);
     parts_.sweep();  // who was ended by this has connections left
   }
@@ -484,7 +487,7 @@ void Connection::take(Outcome outcome, uint64_t payload_bytes, Nanos now) {
 
 void Connection::refuse_as(wire::Why why, const std::string& message) {
   parts_.counters.refused.fetch_add(1);
-  parts_.tell("warning", "connection refused", named(message));
+  parts_.log_event("warning", "connection refused", named(message));
   ended_here_ = true;
   header_.reset();
   send(refuse(why, message));
@@ -559,9 +562,9 @@ Connection::Step Connection::flush(uint64_t* turn) {
     has_moved();
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
     uint64_t rest = moved.bytes;
-    const uint64_t of_head = std::min<uint64_t>(rest, head - out.head);
-    out.head += of_head;
-    rest -= of_head;
+    const uint64_t of_prefix = std::min<uint64_t>(rest, head - out.head);
+    out.head += of_prefix;
+    rest -= of_prefix;
     while (rest > 0) {
       const uint64_t step =
           std::min<uint64_t>(rest, out.reply.payload[out.piece].size() - out.used);

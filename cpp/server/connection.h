@@ -45,7 +45,7 @@ struct ServerParts {
   std::deque<PathCounters> nics;   // the same for RDMA
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
-      tell;
+      log_event;
   // Runs `work` elsewhere; its reply comes back by Connection::answer.
   std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
   // Tells when the peer's process is dead; and that connections of a peer are to be closed.

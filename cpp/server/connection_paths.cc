@@ -34,7 +34,7 @@ void Connection::handle_ping(const wire::Ping& ping) {
 void Connection::note_path(PathCounters& path, bool failed) {
   if (!failed) {
     if (path.down.load(std::memory_order_relaxed) && path.down.exchange(false))
-      parts_.tell("info", "path is back", {{"path", path.address}, {"peer", from_}});
+      parts_.log_event("info", "path is back", {{"path", path.address}, {"peer", from_}});
     return;
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
@@ -42,7 +42,7 @@ void Connection::note_path(PathCounters& path, bool failed) {
   path.quiet_until.store(now_ + timing.path_log);
   LogFields fields = named("");
   fields.emplace(fields.begin(), "path", path.address);
-  parts_.tell("warning", "path failed", std::move(fields));
+  parts_.log_event("warning", "path failed", std::move(fields));
 }
 
 Outcome Connection::handle_sever(const wire::Sever& message) {

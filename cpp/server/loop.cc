@@ -213,7 +213,7 @@ void Loop::on_event(uint64_t id, uint32_t events) {
     parts_.peers.died(*peer);
     LogFields fields = peer->named();
     fields.emplace_back("why", "its process died");
-    parts_.tell("info", "session ended", std::move(fields));
+    parts_.log_event("info", "session ended", std::move(fields));
     parts_.sweep();
   } else {
     advance(id, [&](Connection& connection) {
@@ -241,7 +241,7 @@ void Loop::accept_all(Descriptor& listener) {
   spare_.reset();
   const bool refused = accept_from(listener.fd(), &exhausted).has_value();
   parts_.counters.refused.fetch_add(1);
-  parts_.tell("warning", "connection refused", {{"why", "no descriptors left (ulimit -n)"}});
+  parts_.log_event("warning", "connection refused", {{"why", "no descriptors left (ulimit -n)"}});
   try {
     spare_ = std::make_unique<Event>();
   } catch (const std::system_error&) {
@@ -279,7 +279,7 @@ void Loop::advance(uint64_t id, Step&& step) {
   try {
     alive = step(connection);
   } catch (const std::bad_alloc&) {
-    parts_.tell("error", "out of memory", {{"descriptor", std::to_string(connection.fd())}});
+    parts_.log_event("error", "out of memory", {{"descriptor", std::to_string(connection.fd())}});
   }
   keep_or_close(id, alive);
 }

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "server/replies.h"
-#include "server/requests_demand.h"
+#include "server/requests_hit_stats.h"
 #include "transfer/get_in_steps.h"
 #include "transfer/group_match.h"
 #include "values/crc32c.h"
@@ -253,9 +253,9 @@ Outcome match_groups(const RequestContext& context, const wire::MatchGroups& mes
   return answer_with(matched);
 }
 
-Outcome tally(const RequestContext& context, const wire::Tally& message) {
-  return context.store->add_tally(message) ? answer_with(wire::Tallied{})
-                                           : refused("a tally that is none");
+Outcome client_counters(const RequestContext& context, const wire::ClientCounters& message) {
+  return context.store->add_client_counters(message) ? answer_with(wire::Tallied{})
+                                                     : refused("a tally that is none");
 }
 
 Outcome chain(const RequestContext& context, const wire::Chain& message, const Arrival& arrival) {
@@ -332,7 +332,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     wire::Applied applied;
     // Pins that are still to be restored would stay. An older client cannot be told so.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
-    applied.roster = node.replication().roster.load();
+    applied.member_records = node.replication().member_records.load();
     const bool by_key =
         unpins || operation == KeyOperation::kRemove ||
         (version >= 5 && (operation == KeyOperation::kPin || operation == KeyOperation::kUnpinOwn));
@@ -453,8 +453,8 @@ class NodeService final : public Service {
  public:
   NodeService(RequestContext context, const std::string& tenant)
       : context_(std::move(context)),
-        demand_(context_.store->node().demand().recorder, tenant,
-                [this] { return context_.store->demand(); }) {
+        hit_stats_(context_.store->node().hit_stats().recorder, tenant,
+                   [this] { return context_.store->hit_stats(); }) {
     Node& node = context_.store->node();
     context_.store->session().maps_pool = context_.maps_memory;
     if (context_.maps_memory && node.keeps_pool())
@@ -462,7 +462,7 @@ class NodeService final : public Service {
   }
   Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                 Nanos now) override {
-    if (DemandRequests::takes(header.type)) return demand_.serve(header, now);
+    if (HitStatsRequests::takes(header.type)) return hit_stats_.serve(header, now);
     return kvstore::serve(context_, header, body, now);
   }
   std::vector<int> welcome(wire::Welcome* welcome) const override {
@@ -484,7 +484,7 @@ class NodeService final : public Service {
 
  private:
   const RequestContext context_;
-  DemandRequests demand_;
+  HitStatsRequests hit_stats_;
   Descriptor data_;  // the client's own, if the pool may outlive this process
 };
 
@@ -499,7 +499,7 @@ OpenService serve_node(const std::shared_ptr<Node>& node, std::shared_ptr<Exposu
                            maps_memory};
     node->blocks().quotas.bind(*node->blocks().namespaces.open(digest),
                                wire::label_in(hello.record));
-    node->demand().open(digest, hello.record);
+    node->hit_stats().open(digest, hello.record);
     if (maps_memory && hello.version_max < 3) node->keep_pages_after_death();
     context.trusted = hello.tenant.empty();
     if (exposure != nullptr) context.reader = make_reader(exposure);
@@ -536,7 +536,7 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
-      watch, chain, match_groups, tally);
+      watch, chain, match_groups, client_counters);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);

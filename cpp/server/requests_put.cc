@@ -216,10 +216,10 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   Outcome outcome;
   outcome.again = [context, message = std::move(message), round = rounds.next(),
                    until = monotonic_now() + rounds.put_wait()]() mutable -> std::optional<Reply> {
-    ReportRounds& told = context.store->node().report_rounds();
-    message.visible = told.done(round);
+    ReportRounds& logged = context.store->node().report_rounds();
+    message.visible = logged.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
-    if (!message.visible) message.visible = told.give_up(round);
+    if (!message.visible) message.visible = logged.give_up(round);
     message.load =
         context.store->node().load(monotonic_now());  // The master may have named victims.
     return reply_with(message);

@@ -51,8 +51,8 @@ Server::Server(OpenService open, const ServerOptions& options)
   parts_.hello = options.hello;
   parts_.stall = options.stall;
   parts_.epoch = random_id().high;
-  parts_.tell = [this](const std::string& level, const std::string& event, auto fields) {
-    tell(level, event, std::move(fields));
+  parts_.log_event = [this](const std::string& level, const std::string& event, auto fields) {
+    log_event(level, event, std::move(fields));
   };
   parts_.run_slowly = [this](uint64_t connection, auto work) {
     {
@@ -144,7 +144,8 @@ void Server::admit(Descriptor socket) {
     parts_.counters.refused.fetch_add(1);
     const std::string why = "this node has " + std::to_string(options_.connections_max) +
                             " connections, the most there may be (connections_max)";
-    parts_.tell("warning", "connection refused", {{"peer", peer_name(socket.fd())}, {"why", why}});
+    parts_.log_event("warning", "connection refused",
+                     {{"peer", peer_name(socket.fd())}, {"why", why}});
     const Reply reply = refuse(wire::Why::kTooMany, why);
     wire::FrameHeader header;
     header.type = reply.type;
@@ -175,7 +176,7 @@ void Server::run_slow_work() {
       if (auto reply = next.work())
         loop_of(next.connection).answer(next.connection, std::move(*reply));
     } catch (const std::bad_alloc&) {
-      tell("error", "out of memory", {{"connection", std::to_string(next.connection)}});
+      log_event("error", "out of memory", {{"connection", std::to_string(next.connection)}});
       loop_of(next.connection)
           .answer(next.connection,
                   refuse(wire::Why::kTooMany, "the node has no memory for this answer"));
@@ -186,8 +187,8 @@ void Server::run_slow_work() {
 
 // ---- what an operator hears --------------------------------------------------------------------
 
-void Server::tell(const std::string& level, const std::string& event,
-                  std::vector<std::pair<std::string, std::string>> fields) {
+void Server::log_event(const std::string& level, const std::string& event,
+                       std::vector<std::pair<std::string, std::string>> fields) {
   {
     const std::lock_guard lock(mutex_);
     if (events_.size() >= kEventsKept) {
@@ -196,7 +197,7 @@ void Server::tell(const std::string& level, const std::string& event,
     }
     events_.push_back({level, event, std::move(fields)});
   }
-  told_.signal();
+  events_ready_.signal();
 }
 
 void Server::look_again() {
@@ -204,7 +205,7 @@ void Server::look_again() {
 }
 
 std::vector<ServerEvent> Server::take_events() {
-  told_.quiet();
+  events_ready_.quiet();
   const std::lock_guard lock(mutex_);
   std::vector<ServerEvent> events(events_.begin(), events_.end());
   events_.clear();

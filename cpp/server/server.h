@@ -68,9 +68,9 @@ class Server {
   const Latencies& latencies() const { return parts_.counters.latencies; }
   // What an operator should hear of; the descriptor is readable while there is something.
   std::vector<ServerEvent> take_events();
-  int event_fd() const { return told_.fd(); }
-  void tell(const std::string& level, const std::string& event,
-            std::vector<std::pair<std::string, std::string>> fields);
+  int event_fd() const { return events_ready_.fd(); }
+  void log_event(const std::string& level, const std::string& event,
+                 std::vector<std::pair<std::string, std::string>> fields);
   void look_again();  // requests that wait may have their answer now
   // No new connections or requests; what is under way ends. True: all of it did in time.
   bool stop(Nanos deadline);
@@ -98,7 +98,7 @@ class Server {
   std::atomic<uint64_t> next_connection_{0};
   std::atomic<uint32_t> num_connections_{0};
 
-  Event told_;
+  Event events_ready_;
   mutable std::mutex mutex_;
   // Guarded by mutex_.
   std::deque<ServerEvent> events_;

@@ -29,7 +29,7 @@ struct TierBlock {
   uint32_t offset = 0;  // for the tier's own use in read()
   BlockRecord record;
   bool readable = true;  // Its device is online.
-  Standing standing = Standing::kLoose;
+  EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
 struct TierStatus {
@@ -77,7 +77,7 @@ class Tier {
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;
   // A tier that follows the adaptive policy's plan evicts first what that does not want.
   virtual void follow(const PlanTerms&) {}
-  virtual void judge(TierRef, Standing) {}
+  virtual void classify(TierRef, EvictionClass) {}
   virtual void protect(TierRef) {}  // A put has named it, so it has a grace.
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
   // Says whether a block that the tier has named for eviction is still to go; a use may spare it.
@@ -97,7 +97,7 @@ class Tier {
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  virtual void remember_roster(uint64_t) {}  // The next process finds this id in its histories.
+  virtual void remember_membership(uint64_t) {}  // The next process finds this id in its histories.
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until a restart cannot undo what was erased. Returns false at the deadline.

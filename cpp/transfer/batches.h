@@ -29,7 +29,7 @@ struct PutRequest {
   Id attempt{};          // If it is zero, the session chooses one.
   std::string node{};    // the address of the node that a cluster tries first
   uint8_t replicas = 1;  // that the cluster is to keep of each block
-  // Of a long head (node/named_chains.h). The node has been told its part already if `after` is set.
+  // Of a long head (node/registered_prefixes.h). The node has been told its part already if `after` is set.
   size_t omitted = 0;               // keys before `keys`; only a node's side leaves any out
   std::optional<uint64_t> after{};  // the id of that part, or zero if it has none
   // A node's client calls this before it sends any bytes, if possible while it awaits its slots. If
@@ -37,8 +37,8 @@ struct PutRequest {
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
-  bool has_long_head() const { return chain && skip > 0 && omitted + skip >= kLongChainBlocks; }
-  uint64_t head_id() const { return chain_id(keys[skip - 1], omitted + skip - 1); }
+  bool has_long_prefix() const { return chain && skip > 0 && omitted + skip >= kLongChainBlocks; }
+  uint64_t prefix_id() const { return chain_id(keys[skip - 1], omitted + skip - 1); }
   uint64_t end_id() const { return chain_id(keys.back(), omitted + keys.size() - 1); }
 };
 

@@ -61,7 +61,7 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
                      std::span<const size_t> left, const Memories& blocks, ByteRange range,
                      const CallLimits& limits, uint64_t at) {
   GpuCall& call = *gpu_of(blocks);
-  CallLane lane(call);
+  CallStream stream(call);
   Status status = Status::kOk;
   std::span<const size_t> landed;
   do {
@@ -77,10 +77,10 @@ Status write_reached(GpuSlots slots, uint64_t part_bytes, GrantBatch& grants,
       const GrantBatch::Item& item = grants.items[i];
       add_spans(slots, item.taken.extents, item.length, range, blocks[i], at, &spans);
     }
-    if (!lane.move(spans, {}, GpuFlow::kFromGpu)) return Status::kUnavailable;
+    if (!stream.move(spans, {}, GpuFlow::kFromGpu)) return Status::kUnavailable;
     if (!slots.on_gpu)
       checksum_slots(slots.memory, call.device().checkers(), part_bytes, grants, landed, range);
-    if (!lane.wait()) return Status::kUnavailable;
+    if (!stream.wait()) return Status::kUnavailable;
     landed = moving;
     if (!landed.empty()) limits.note_progress();
   } while (!landed.empty());
@@ -91,7 +91,7 @@ void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
                   std::span<const size_t> left, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, uint64_t at, GetOutcome* outcome) {
   GpuCall& call = *gpu_of(blocks);
-  CallLane lane(call);
+  CallStream stream(call);
   const FlatStride flat{range.stride == 0 ? 0 : range.bytes, range.stride};
   while (!left.empty()) {
     const auto moving =
@@ -101,12 +101,12 @@ void read_reached(GpuSlots slots, std::span<const std::optional<Found>> items,
       std::vector<BlockSpan> spans;
       for (const size_t i : moving)
         add_spans(slots, items[i]->extents, items[i]->length, range, blocks[i], at, &spans);
-      if (lane.move(spans, flat, GpuFlow::kToGpu) && !slots.on_gpu) {
+      if (stream.move(spans, flat, GpuFlow::kToGpu) && !slots.on_gpu) {
         for (const size_t i :
              find_corrupt(slots.memory, call.device().checkers(), items, moving, range))
           outcome->fail(i, Status::kCorrupt);
       }
-      if (!lane.wait()) status = Status::kUnavailable;
+      if (!stream.wait()) status = Status::kUnavailable;
       limits.note_progress();
     }
     for (size_t i = 0; status != Status::kOk && i < moving.size(); ++i)

@@ -31,7 +31,7 @@ class Staging {
         chunk_bytes_(limits.idle_timeout != 0 && limits.idle_timeout < kLongIdleTimeout
                          ? kStagedBytesMin
                          : std::clamp(total_bytes(blocks) / 4, kStagedBytesMin, kStagedBytesMax)),
-        lane_(*gpu_of(blocks)) {}
+        stream_(*gpu_of(blocks)) {}
 
   size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
 
@@ -41,7 +41,7 @@ class Staging {
     StagedChunk chunk{std::span(blocks_).subspan(first, end - first), {}, {}};
     uint64_t bytes = 0;
     for (const BlockMemory& block : chunk.on_gpu) bytes += block.bytes();
-    uint8_t* next = lane_.memory(half_, bytes);
+    uint8_t* next = stream_.memory(half_, bytes);
     if (next == nullptr) return std::nullopt;
     if (!gpu_of(blocks_)->device().paths().direct()) {
       chunk.on_host = chunk.packing.emplace(chunk.on_gpu, next).on_host();
@@ -67,7 +67,7 @@ class Staging {
         spans.push_back({&chunk.on_gpu[i], at, bytes[i], chunk.on_host[i].origin()});
       }
     }
-    return wait() && (chunk.packing ? lane_.copy(copies, flow) : lane_.move(spans, {}, flow));
+    return wait() && (chunk.packing ? stream_.copy(copies, flow) : stream_.move(spans, {}, flow));
   }
 
   // Returns blocks [first, end) once they are on the host, and begins to download [end, next_end).
@@ -78,7 +78,7 @@ class Staging {
     return here;
   }
 
-  bool wait() { return lane_.wait(); }
+  bool wait() { return stream_.wait(); }
 
  private:
   std::optional<StagedChunk> request(size_t first, size_t end) {
@@ -90,7 +90,7 @@ class Staging {
   const Memories& blocks_;
   const std::vector<uint64_t> lengths_;
   const uint64_t chunk_bytes_;
-  CallLane lane_;
+  CallStream stream_;
   size_t half_ = 1;
   std::optional<StagedChunk> ahead_;
 };

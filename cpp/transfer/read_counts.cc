@@ -53,20 +53,20 @@ void ReadCounts::matched(Keys keys, size_t hits) {
 
 void ReadCounts::looked_up(Keys keys, Statuses statuses, bool chain, bool were_read) {
   if (keys.empty()) return;
-  wire::Tally tally;
-  wire::Looked& looked = tally.lookups.emplace_back();
+  wire::ClientCounters client_counters;
+  wire::Looked& looked = client_counters.lookups.emplace_back();
   looked.chain = chain;
   looked.keys.reserve(keys.size());
   std::vector<BlockKey> missed;
   for (size_t i = 0; i < keys.size(); ++i) {
     const bool found = statuses[i] != Status::kMiss && (!chain || missed.empty());
     (found ? looked.keys : missed).push_back(keys[i]);
-    if (found) count_failure(statuses[i], &tally.unread);
+    if (found) count_failure(statuses[i], &client_counters.unread);
   }
   looked.hits = static_cast<uint32_t>(looked.keys.size());
   looked.keys.insert(looked.keys.end(), missed.begin(), missed.end());
   if (!were_read) matched(looked.keys, looked.hits);
-  store_.tally(std::move(tally));
+  store_.client_counters(std::move(client_counters));
 }
 
 void ReadCounts::read(Keys keys, Statuses statuses) {
@@ -110,7 +110,7 @@ void ReadCounts::add_unread(Unread cause, uint64_t blocks) {
 }
 
 void ReadCounts::report(const wire::UnreadBlocks& unread) {
-  if (unread != wire::UnreadBlocks{}) store_.tally({{}, unread});
+  if (unread != wire::UnreadBlocks{}) store_.client_counters({{}, unread});
 }
 
 }  // namespace kvstore

@@ -7,7 +7,7 @@
 #include <mutex>
 #include <span>
 
-#include "wire/wire_demand.h"
+#include "wire/wire_hit_stats.h"
 
 namespace kvstore {
 

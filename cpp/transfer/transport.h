@@ -29,7 +29,7 @@
 #include "transfer/read_counts.h"
 #include "values/interrupt.h"
 #include "wire/wire_chains.h"
-#include "wire/wire_demand.h"
+#include "wire/wire_hit_stats.h"
 
 namespace kvstore {
 
@@ -292,7 +292,7 @@ class KeyCalls {
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
   // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
-  virtual void tally(wire::Tally tally) = 0;
+  virtual void client_counters(wire::ClientCounters client_counters) = 0;
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
@@ -318,7 +318,7 @@ class AdminCalls {
   virtual uint32_t clear(uint32_t to) = 0;
   virtual std::vector<Listed> list() = 0;
   virtual UsageReport usage() = 0;
-  virtual wire::DemandIs demand() = 0;
+  virtual wire::HitStatsReply hit_stats() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
   virtual std::vector<BlockKey> take_evicted() = 0;  // Only an embedded store logs evictions.

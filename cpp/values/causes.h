@@ -41,7 +41,7 @@ inline constexpr std::array<std::string_view, 6> kUnreadNames = {
     "unreachable", "timed_out", "vanished", "damaged", "load_failed", "incomplete"};
 inline constexpr uint8_t kNumUnread = kUnreadNames.size();
 
-struct Departure {
+struct EvictionRecord {
   uint64_t name = 0;
   Cause cause = Cause::kNotStored;
   void fields(auto& c) { c(name)(cause, kNumCauses); }

@@ -29,7 +29,8 @@ struct DiskHistory {
   static constexpr uint32_t kRunsKept = 32;   // These serve masters whose state was restored.
   uint64_t disk = 0;                          // as in Tier::ids()
   std::vector<DiskPosition> runs;             // They are oldest first, and never empty.
-  uint64_t roster_id = 0;  // An earlier process was a member of this roster (master/roster.h).
+  uint64_t membership_id =
+      0;  // An earlier process was a member of this roster (master/member_records.h).
 
   // Says whether the disk has every removal that it had at that position.
   bool includes(const DiskPosition& position) const {
@@ -38,7 +39,7 @@ struct DiskHistory {
              (own.run == position.run && own.number >= position.number);
     });
   }
-  void fields(auto& c) { c(disk).list(runs, kRunsMax)(roster_id); }
+  void fields(auto& c) { c(disk).list(runs, kRunsMax)(membership_id); }
 };
 
 }  // namespace kvstore

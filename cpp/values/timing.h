@@ -27,9 +27,9 @@ struct Timing {
   // Copies from a dead node's pool end within this.
   Nanos unmap_wait = 100 * kMillisecond;
   // The keeper pauses between rounds that leave work.
-  Nanos keeper_busy = 100 * kMillisecond;
+  Nanos maintenance_busy = 100 * kMillisecond;
   // An idle client notices a lost node this late.
-  Nanos keeper_idle = 1'000 * kMillisecond;
+  Nanos maintenance_idle = 1'000 * kMillisecond;
   // The name server's last answer is then used instead.
   Nanos slow_lookup = 50 * kMillisecond;
 
@@ -59,15 +59,15 @@ struct Timing {
   // A known node that a new master lacks is asked directly this long.
   Nanos master_doubt = 60'000 * kMillisecond;
   // Cached locations then expire, so that new replicas are found.
-  Nanos location_life = 1'000 * kMillisecond;
+  Nanos location_ttl = 1'000 * kMillisecond;
   // The holders of a long chain's head are then looked for again, and a node forgets an idle chain.
-  Nanos chain_life = 30'000 * kMillisecond;
+  Nanos chain_ttl = 30'000 * kMillisecond;
   // Under an eviction plan a put then touches its long head again; it is below a put's grace.
   Nanos chain_stamp = 2'000 * kMillisecond;
   // Older loads ride on a look-up; later in a large cluster.
-  Nanos load_life_min = 50 * kMillisecond;
+  Nanos load_ttl_min = 50 * kMillisecond;
   // A put asks for loads that are older.
-  Nanos load_life_max = 1'000 * kMillisecond;
+  Nanos load_ttl_max = 1'000 * kMillisecond;
   // A master that knew of no room is not asked again at once.
   Nanos no_room_pause = 5 * kMillisecond;
   // A busy host alone delays a call so much, so less is not slow.
@@ -82,7 +82,7 @@ struct Timing {
   Nanos stall_min = 50 * kMillisecond;
   // It fails over by then, however long the deadline is.
   Nanos stall_max = 200 * kMillisecond;
-  // The same for the control connection; it is below keeper_idle.
+  // The same for the control connection; it is below maintenance_idle.
   Nanos control_stall = 900 * kMillisecond;
   // A failed path rests before its probe; it doubles with each failure.
   Nanos path_rest = 250 * kMillisecond;
@@ -91,7 +91,7 @@ struct Timing {
   // Paths that share a NIC look for another one this often, since its link may have been down.
   Nanos nic_choice = 10'000 * kMillisecond;
   // A slow path then gets a slice again, which measures it.
-  Nanos path_rate_life = 10'000 * kMillisecond;
+  Nanos path_rate_ttl = 10'000 * kMillisecond;
   // A node logs one path's failures no more often.
   Nanos path_log = 5'000 * kMillisecond;
   // An RDMA slice fails over no sooner.
@@ -157,11 +157,11 @@ struct Timing {
   // The holder of a kept pool, which is on the same host, must answer within this.
   Nanos pool_holder = 5'000 * kMillisecond;
   // Match counts for another master are then dropped as stale.
-  Nanos relay_life = 1'000 * kMillisecond;
+  Nanos relay_ttl = 1'000 * kMillisecond;
   // A standby's match reaches the leader this long after its puts.
   Nanos relay_delay = 2'000 * kMillisecond;
   // A node without a newer eviction plan then evicts by LRU.
-  Nanos plan_life = 2'000 * kMillisecond;
+  Nanos plan_ttl = 2'000 * kMillisecond;
   // The same warning is repeated no more often.
   Nanos warn_again = 60'000 * kMillisecond;
 
@@ -179,7 +179,7 @@ struct Timing {
   // Unused connections to sources are then closed.
   Nanos pull_idle = 2'000 * kMillisecond;
   // An older copy is refused, so tombstones need not last for ever.
-  Nanos copy_life = 30'000 * kMillisecond;
+  Nanos copy_ttl = 30'000 * kMillisecond;
   // A put is reported as a use after this, by when its client has put the other replicas.
   Nanos replica_wait = 1'000 * kMillisecond;
   // A block that is in use is marked so on its other nodes at least this often.
@@ -196,7 +196,7 @@ struct Timing {
   Nanos settling = 3'000 * kMillisecond;
   // A silent node then counts as absent, so that removals go on without it within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // Clients stop reading from it so much earlier; this exceeds location_life and master_tick together.
+  // Clients stop reading from it so much earlier; this exceeds location_ttl and master_tick together.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace without blocks and clients then ends; this exceeds a client's time to reconnect.
   Nanos idle_namespace = 5'000 * kMillisecond;
@@ -207,27 +207,27 @@ struct Timing {
   // After such a gap the master settles again.
   Nanos master_asleep = 2'000 * kMillisecond;
   // A node counts as slow this long after a client has said so.
-  Nanos slow_node_life = 30'000 * kMillisecond;
+  Nanos slow_node_ttl = 30'000 * kMillisecond;
   // A client that cannot reach a node tells its master this often.
   Nanos complaint_pause = 1'000 * kMillisecond;
   // The node counts as unreachable once that has gone on so long; this exceeds a reconnection.
   Nanos unreachable_after = 3'000 * kMillisecond;
   // A complaint counts this long after it was last made.
-  Nanos complaint_life = 20'000 * kMillisecond;
+  Nanos complaint_ttl = 20'000 * kMillisecond;
   // The tools show the prompts of so long a period.
-  Nanos recent_demand = 300'000 * kMillisecond;
+  Nanos recent_period = 300'000 * kMillisecond;
   // A restarting node puts repair off no longer.
   Nanos restart_max = 600'000 * kMillisecond;
   // A repair that has left blocks short is tried again after this.
-  Nanos survey_min = 1'000 * kMillisecond;
+  Nanos rescan_min = 1'000 * kMillisecond;
   // That pause doubles up to this.
-  Nanos survey_max = 60'000 * kMillisecond;
+  Nanos rescan_max = 60'000 * kMillisecond;
   // A silent node's room then leaves the eviction plan.
   Nanos plan_silence = 1'000 * kMillisecond;
   // Masters exchange their match counts this often.
   Nanos share_counts = 500 * kMillisecond;
   // A silent master's counts then end.
-  Nanos shared_counts_life = 10'000 * kMillisecond;
+  Nanos shared_counts_ttl = 10'000 * kMillisecond;
   // An operator's call waits for the nodes' answers, or their silence.
   Nanos admin_nodes = 5'000 * kMillisecond;
   // A clear without a deadline waits for the nodes.

@@ -129,12 +129,12 @@ struct RecordUse {
 };
 
 // What the adaptive policy says of a block (eviction/planned_order.h).
-enum class Standing : uint8_t { kLoose, kWanted, kUnwanted };
+enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
 // Until when a node follows that policy's plan, and when the blocks that it covers are overdue.
 struct PlanTerms {
   Nanos until = 0;
-  Stamp horizon = 0;       // LRU would have evicted what was last used before it.
-  Stamp wanted_since = 0;  // The plan has forgotten a wanted block that was last used before it.
+  Stamp horizon = 0;         // LRU would have evicted what was last used before it.
+  Stamp retained_since = 0;  // The plan has forgotten a wanted block that was last used before it.
 };
 
 // How soon a node evicts what it is given (placement.h).

@@ -58,7 +58,8 @@ struct Lookups {
     std::vector<std::string> ips;  // A name server that is down leaves them as they were.
   };
   const pid_t pid = getpid();
-  Lookups* inherited = nullptr;  // The parent's, whose threads a forked child does not have.
+  Lookups* restored_from_pool =
+      nullptr;  // The parent's, whose threads a forked child does not have.
   std::mutex mutex;
   std::map<std::string, Name> names;  // guarded by mutex
   std::condition_variable answered;
@@ -68,7 +69,7 @@ struct Lookups {
     Lookups* known = current.load();
     if (known != nullptr && known->pid == getpid()) return *known;
     auto fresh = std::make_unique<Lookups>();
-    fresh->inherited = known;
+    fresh->restored_from_pool = known;
     return current.compare_exchange_strong(known, fresh.get()) ? *fresh.release() : *known;
   }
 

@@ -252,10 +252,10 @@ Fabric::~Fabric() {
   }
   if (thread_.joinable()) thread_.join();
   while (!drain()) std::this_thread::sleep_for(kLookAtReads);
-  for (const auto& line : lines_) close(*line);
+  for (const auto& connection : connections_) close(*connection);
   if (reader_ != nullptr) library_.close_worker(reader_);
   if (server_ != nullptr) library_.close_worker(server_);
-  for (const auto& passage : passages_) library_.unmap_memory(context_, passage->handle);
+  for (const auto& staging : passages_) library_.unmap_memory(context_, staging->handle);
   if (context_ != nullptr) library_.close_context(context_);
 }
 
@@ -318,27 +318,27 @@ std::unique_ptr<Fabric::Region> Fabric::lend(std::span<uint8_t> memory, std::str
   return region;
 }
 
-Fabric::Passage* Fabric::take_passage(uint64_t bytes, std::string* error) {
+Fabric::StagingBuffer* Fabric::take_staging(uint64_t bytes, std::string* error) {
   const auto lock = turn();
   const auto fits =
-      std::ranges::find_if(idle_, [&](Passage* one) { return one->memory.size() >= bytes; });
+      std::ranges::find_if(idle_, [&](StagingBuffer* one) { return one->memory.size() >= bytes; });
   if (fits != idle_.end()) {
-    Passage* const passage = *fits;
+    StagingBuffer* const staging = *fits;
     idle_.erase(fits);
-    return passage;
+    return staging;
   }
-  auto passage = std::make_unique<Passage>();
-  const uint64_t size = (std::max(bytes, kPassageBytes) + kPageBytesMax - 1) & -kPageBytesMax;
-  passage->allocation = std::make_unique_for_overwrite<uint8_t[]>(size + kPageBytesMax);
-  uint8_t* const start = passage->allocation.get();
-  passage->memory = {start + -reinterpret_cast<uintptr_t>(start) % kPageBytesMax, size};
-  if (!map(passage->memory, &passage->handle, &passage->key, error)) return nullptr;
-  return passages_.emplace_back(std::move(passage)).get();
+  auto staging = std::make_unique<StagingBuffer>();
+  const uint64_t size = (std::max(bytes, kStagingBufferBytes) + kPageBytesMax - 1) & -kPageBytesMax;
+  staging->allocation = std::make_unique_for_overwrite<uint8_t[]>(size + kPageBytesMax);
+  uint8_t* const start = staging->allocation.get();
+  staging->memory = {start + -reinterpret_cast<uintptr_t>(start) % kPageBytesMax, size};
+  if (!map(staging->memory, &staging->handle, &staging->key, error)) return nullptr;
+  return passages_.emplace_back(std::move(staging)).get();
 }
 
-void Fabric::give_passage(Passage* passage) {
+void Fabric::give_staging(StagingBuffer* staging) {
   const auto lock = turn();
-  idle_.push_back(passage);
+  idle_.push_back(staging);
 }
 
 // Regions may overlap.

@@ -35,7 +35,7 @@ struct UcxLibrary;
 struct MessageOrigin;
 
 // Blocks on their way pass through so much at once.
-inline constexpr uint64_t kPassageBytes = uint64_t{8} << 20;
+inline constexpr uint64_t kStagingBufferBytes = uint64_t{8} << 20;
 
 class Fabric;
 using Fabrics = std::vector<std::shared_ptr<Fabric>>;
@@ -82,15 +82,15 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
 
   // Registered memory for blocks on their way. It lives as long as the fabric: registering takes
   // time, and a peer that was asked to read it may come late.
-  struct Passage {
+  struct StagingBuffer {
     std::unique_ptr<uint8_t[]> allocation;
     std::span<uint8_t> memory;  // Its pages are its own, so that it can be pinned for a GPU.
     void* handle = nullptr;
     std::string key;
     std::shared_ptr<void> pin;  // Whoever has taken the passage may set it.
   };
-  Passage* take_passage(uint64_t bytes, std::string* error);  // null, with why
-  void give_passage(Passage* passage);
+  StagingBuffer* take_staging(uint64_t bytes, std::string* error);  // null, with why
+  void give_staging(StagingBuffer* staging);
 
   // The ways that reads of the fabric at this address take, "rc_mlx5/mlx5_0:1"; with "(reads
   // emulated by messages)" where the other side must help. Empty: there is none.
@@ -115,7 +115,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   };
   // A connection to another fabric. One over a NIC takes long to make, so all reads share it.
   // Without a NIC each read under way has its own.
-  struct Line {
+  struct UcxConnection {
     const UcxLibrary& library;
     const std::string address;
     void* worker = nullptr;    // its own, or the fabric's reader; null once the line is closed
@@ -135,7 +135,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::map<std::string, void*> keys;  // as the endpoint wants them
   };
   struct Reading {  // one call's share of a line's requests
-    Line& line;
+    UcxConnection& connection;
     size_t posted = 0;
   };
   struct Answer;
@@ -159,27 +159,27 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   void progress();
   Io read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
                bool* used_before);
-  Io read_by_lane(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
-                  const Deadline& wait);
-  Io read_by_messages(std::unique_lock<std::mutex>& lock, Line& line, std::span<const Copy> copies,
-                      const Deadline& wait);
+  Io read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
+                  std::span<const Copy> copies, const Deadline& wait);
+  Io read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
+                      std::span<const Copy> copies, const Deadline& wait);
   Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
   std::unique_lock<std::mutex> turn();
   // REQUIRES (all): mutex_
-  std::shared_ptr<Line> take_line(const std::string& address);  // null: there is none
-  std::shared_ptr<Line> open_line(const std::string& address);
-  bool open_endpoint(Line& line);
-  void give_line(std::shared_ptr<Line> line);
+  std::shared_ptr<UcxConnection> take_line(const std::string& address);  // null: there is none
+  std::shared_ptr<UcxConnection> open_line(const std::string& address);
+  bool open_endpoint(UcxConnection& connection);
+  void give_line(std::shared_ptr<UcxConnection> connection);
   bool drain();  // false: there is more to come
-  bool outlives_idling(Line& line);
-  void cut(Line& line);
-  void close(Line& line);
+  bool outlives_idling(UcxConnection& connection);
+  void cut(UcxConnection& connection);
+  void close(UcxConnection& connection);
   bool is_lent(Range range) const;
   std::vector<Copy> within_regions(std::span<const Copy> copies) const;
-  void* key_of(Line& line, const std::string& packed);
+  void* key_of(UcxConnection& connection, const std::string& packed);
   // Begin to read the first of them; how many.
   size_t post(Reading& reading, std::span<const Copy> copies);
-  size_t ask(Line& line, std::span<const Copy> copies);
+  size_t ask(UcxConnection& connection, std::span<const Copy> copies);
   static void posted_done(void* request, int8_t status, void* of);  // of a line
   static void read_done(void* request, int8_t status, void* of);    // of a reading
   static Handler answer, take_answer;
@@ -201,9 +201,10 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool stopping_ = false;
   std::multiset<std::pair<uint64_t, uint64_t>> lent_;  // what others may read: begin, bytes
   size_t answering_ = 0;                               // answers that have not left
-  std::deque<std::shared_ptr<Line>> lines_;            // idle or shared, the last used at the end
-  std::vector<std::unique_ptr<Passage>> passages_;
-  std::vector<Passage*> idle_;
+  std::deque<std::shared_ptr<UcxConnection>>
+      connections_;  // idle or shared, the last used at the end
+  std::vector<std::unique_ptr<StagingBuffer>> passages_;
+  std::vector<StagingBuffer*> idle_;
   size_t num_workers_ = 0;  // that lines have of their own
   std::thread thread_;
 };

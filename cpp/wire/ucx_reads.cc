@@ -42,65 +42,67 @@ std::string padded_copy(const std::string& packed) {
 
 // ---- connections -------------------------------------------------------------------------------
 
-std::shared_ptr<Fabric::Line> Fabric::take_line(const std::string& address) {
-  std::shared_ptr<Line> line;
-  for (size_t i = lines_.size(); line == nullptr && i-- > 0;) {
-    if (lines_[i]->address != address) continue;
-    line = std::move(lines_[i]);
-    lines_.erase(lines_.begin() + static_cast<ptrdiff_t>(i));
-    line->lost |= line->owed > 0 && monotonic_now() - line->moved >= timing.rdma_drain;
-    if (!line->lost) break;
-    if (line->users == 0) close(*line);  // Else its last user does.
-    line = nullptr;
+std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& address) {
+  std::shared_ptr<UcxConnection> connection;
+  for (size_t i = connections_.size(); connection == nullptr && i-- > 0;) {
+    if (connections_[i]->address != address) continue;
+    connection = std::move(connections_[i]);
+    connections_.erase(connections_.begin() + static_cast<ptrdiff_t>(i));
+    connection->lost |=
+        connection->owed > 0 && monotonic_now() - connection->moved >= timing.rdma_drain;
+    if (!connection->lost) break;
+    if (connection->users == 0) close(*connection);  // Else its last user does.
+    connection = nullptr;
   }
-  if (line == nullptr && !address.empty()) line = open_line(address);
-  if (line == nullptr) return nullptr;
-  if (line->reads) lines_.push_back(line);
-  ++line->users;
-  return line;
+  if (connection == nullptr && !address.empty()) connection = open_line(address);
+  if (connection == nullptr) return nullptr;
+  if (connection->reads) connections_.push_back(connection);
+  ++connection->users;
+  return connection;
 }
 
-std::shared_ptr<Fabric::Line> Fabric::open_line(const std::string& address) {
+std::shared_ptr<Fabric::UcxConnection> Fabric::open_line(const std::string& address) {
   if (reader_ != nullptr) {
     // What an attempt over a downed link leaves behind would stay as long as the worker.
     if (is_port_down(nic_)) return nullptr;
-    auto line = std::make_shared<Line>(library_, address, reader_);
-    if (!open_endpoint(*line)) return nullptr;
-    if (line->reads) return line;
-    close(*line);  // Answers by messages need a worker of the line's own.
+    auto connection = std::make_shared<UcxConnection>(library_, address, reader_);
+    if (!open_endpoint(*connection)) return nullptr;
+    if (connection->reads) return connection;
+    close(*connection);  // Answers by messages need a worker of the line's own.
   }
-  auto line = std::make_shared<Line>(library_, address);
+  auto connection = std::make_shared<UcxConnection>(library_, address);
   std::string error;
-  if (!open_worker(&line->worker, kAnswer, take_answer, line.get(), &error)) return nullptr;
+  if (!open_worker(&connection->worker, kAnswer, take_answer, connection.get(), &error))
+    return nullptr;
   ++num_workers_;
-  if (open_endpoint(*line)) return line;
-  close(*line);
+  if (open_endpoint(*connection)) return connection;
+  close(*connection);
   return nullptr;
 }
 
-bool Fabric::open_endpoint(Line& line) {
+bool Fabric::open_endpoint(UcxConnection& connection) {
   constexpr uint64_t kAddress = 1, kErrorMode = 2, kErrorHandler = 4;
   constexpr int kPeersMayFail = 1;
-  const std::string padded = padded_copy(line.address);
-  const auto failed = [](void* of, void*, int8_t) { static_cast<Line*>(of)->lost = true; };
+  const std::string padded = padded_copy(connection.address);
+  const auto failed = [](void* of, void*, int8_t) { static_cast<UcxConnection*>(of)->lost = true; };
   const EndpointOptions options{kAddress | kErrorMode | kErrorHandler, padded.data(), kPeersMayFail,
-                                failed, &line};
+                                failed, &connection};
   void* endpoint = nullptr;
-  if (library_.open_endpoint(line.worker, &options, &endpoint) != kUcxDone) return false;
-  line.endpoint = endpoint;
-  line.lanes =
-      lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(endpoint, to); }), &line.reads);
+  if (library_.open_endpoint(connection.worker, &options, &endpoint) != kUcxDone) return false;
+  connection.endpoint = endpoint;
+  connection.lanes = lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(endpoint, to); }),
+                              &connection.reads);
   // Tests: as if a lane read by itself.
   // NOLINTNEXTLINE(concurrency-mt-unsafe): it is set before the first connection, if at all
-  line.reads |= getenv("KVSTORE_UCX_READS") != nullptr;
+  connection.reads |= getenv("KVSTORE_UCX_READS") != nullptr;
   return true;
 }
 
-void Fabric::give_line(std::shared_ptr<Line> line) {
-  --line->users;
-  if (line->owed == 0) line->moved = monotonic_now();
-  if (line->lost && line->users == 0) close(*line);
-  if (!line->reads && !line->lost) lines_.push_back(std::move(line));
+void Fabric::give_line(std::shared_ptr<UcxConnection> connection) {
+  --connection->users;
+  if (connection->owed == 0) connection->moved = monotonic_now();
+  if (connection->lost && connection->users == 0) close(*connection);
+  if (!connection->reads && !connection->lost) connections_.push_back(std::move(connection));
   drain();
 }
 
@@ -108,26 +110,27 @@ void Fabric::give_line(std::shared_ptr<Line> line) {
 // many. An answer to a closed connection fails, and that ends the other process if it has UCX 1.13.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
-  const auto busy = [&](const std::shared_ptr<Line>& line) {
-    return line->users == 0 && line->owed + line->posted > 0 && !line->lost &&
-           now - line->moved < timing.rdma_drain;
+  const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
+    return connection->users == 0 && connection->owed + connection->posted > 0 &&
+           !connection->lost && now - connection->moved < timing.rdma_drain;
   };
-  for (const auto& line : lines_) {
-    if (busy(line)) library_.progress(line->worker);
+  for (const auto& connection : connections_) {
+    if (busy(connection)) library_.progress(connection->worker);
   }
   bool drained = true;
-  for (auto line = lines_.begin(); line != lines_.end();) {
-    const bool goes = (*line)->users == 0 &&
-                      ((*line)->lost ||
-                       ((*line)->worker != reader_ &&
-                        (num_workers_ > kWorkersMax ||
-                         (now - (*line)->moved > timing.rdma_idle && !outlives_idling(**line)))));
-    drained &= !busy(*line);
-    if (busy(*line) || !goes) {
-      ++line;
+  for (auto connection = connections_.begin(); connection != connections_.end();) {
+    const bool goes =
+        (*connection)->users == 0 &&
+        ((*connection)->lost ||
+         ((*connection)->worker != reader_ &&
+          (num_workers_ > kWorkersMax ||
+           (now - (*connection)->moved > timing.rdma_idle && !outlives_idling(**connection)))));
+    drained &= !busy(*connection);
+    if (busy(*connection) || !goes) {
+      ++connection;
     } else {
-      close(**line);
-      line = lines_.erase(line);
+      close(**connection);
+      connection = connections_.erase(connection);
     }
   }
   return drained;
@@ -135,55 +138,58 @@ bool Fabric::drain() {
 
 // A connection over a NIC takes long to make, so it stays while its peer lives. The library's
 // keepalive runs only in progress, once in 32 steps.
-bool Fabric::outlives_idling(Line& line) {
-  if (!line.reads || line.posted > 0) return false;
-  for (int step = 0; step < kStepsMax && !line.lost; ++step) library_.progress(line.worker);
-  line.moved = monotonic_now();
-  return !line.lost;
+bool Fabric::outlives_idling(UcxConnection& connection) {
+  if (!connection.reads || connection.posted > 0) return false;
+  for (int step = 0; step < kStepsMax && !connection.lost; ++step)
+    library_.progress(connection.worker);
+  connection.moved = monotonic_now();
+  return !connection.lost;
 }
 
 // Its reads then end in later progress, each once the NIC has let go of its target.
-void Fabric::cut(Line& line) {
-  line.lost = true;
-  if (line.endpoint == nullptr) return;
+void Fabric::cut(UcxConnection& connection) {
+  connection.lost = true;
+  if (connection.endpoint == nullptr) return;
   const RequestOptions options{kFlagsField, kCloseAtOnce, nullptr, nullptr, 0, nullptr};
-  void* const request = library_.close_endpoint(std::exchange(line.endpoint, nullptr), &options);
+  void* const request =
+      library_.close_endpoint(std::exchange(connection.endpoint, nullptr), &options);
   if (!is_under_way(request)) return;
-  while (library_.request_status(request) == kUcxUnderWay) library_.progress(line.worker);
+  while (library_.request_status(request) == kUcxUnderWay) library_.progress(connection.worker);
   library_.free_request(request);
 }
 
 // REQUIRES: it has no user.
-void Fabric::close(Line& line) {
-  if (line.worker == nullptr) return;
-  cut(line);
-  while (line.posted > 0) library_.progress(line.worker);  // A question may still be on its way.
-  for (const auto& [packed, key] : line.keys) library_.free_key(key);
-  void* const worker = std::exchange(line.worker, nullptr);
+void Fabric::close(UcxConnection& connection) {
+  if (connection.worker == nullptr) return;
+  cut(connection);
+  while (connection.posted > 0)
+    library_.progress(connection.worker);  // A question may still be on its way.
+  for (const auto& [packed, key] : connection.keys) library_.free_key(key);
+  void* const worker = std::exchange(connection.worker, nullptr);
   if (worker == reader_) return;
   library_.close_worker(worker);
   --num_workers_;
 }
 
 // Null: it opens nothing.
-void* Fabric::key_of(Line& line, const std::string& packed) {
-  const auto known = line.keys.find(packed);
-  if (known != line.keys.end()) return known->second;
+void* Fabric::key_of(UcxConnection& connection, const std::string& packed) {
+  const auto known = connection.keys.find(packed);
+  if (known != connection.keys.end()) return known->second;
   void* key = nullptr;
-  if (packed.empty() || line.keys.size() >= kKeysMax ||
-      library_.unpack_key(line.endpoint, padded_copy(packed).data(), &key) != kUcxDone) {
+  if (packed.empty() || connection.keys.size() >= kKeysMax ||
+      library_.unpack_key(connection.endpoint, padded_copy(packed).data(), &key) != kUcxDone) {
     return nullptr;
   }
-  return line.keys[packed] = key;
+  return connection.keys[packed] = key;
 }
 
 std::string Fabric::lanes(const std::string& address, bool* emulated) {
   const auto lock = turn();
-  std::shared_ptr<Line> line = take_line(address);
-  if (line == nullptr) return "";
-  const std::string lanes = line->lanes;
-  *emulated = !line->reads;
-  give_line(std::move(line));
+  std::shared_ptr<UcxConnection> connection = take_line(address);
+  if (connection == nullptr) return "";
+  const std::string lanes = connection->lanes;
+  *emulated = !connection->reads;
+  give_line(std::move(connection));
   return lanes;
 }
 
@@ -198,7 +204,8 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
   if (ended != Io::kLost || !used_before) return ended;
   {  // Idle connections may end unnoticed: once more by a new one.
     const auto lock = turn();
-    for (const auto& line : lines_) line->lost |= !line->reads && line->address == address;
+    for (const auto& connection : connections_)
+      connection->lost |= !connection->reads && connection->address == address;
   }
   return read_once(address, copies, wait, &used_before);
 }
@@ -206,12 +213,12 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
 Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
                      bool* used_before) {
   auto lock = turn();
-  std::shared_ptr<Line> line = take_line(address);
-  if (line == nullptr) return Io::kLost;
-  *used_before = std::exchange(line->used, true);
-  const Io ended = line->reads ? read_by_lane(lock, *line, within_regions(copies), wait)
-                               : read_by_messages(lock, *line, copies, wait);
-  give_line(std::move(line));
+  std::shared_ptr<UcxConnection> connection = take_line(address);
+  if (connection == nullptr) return Io::kLost;
+  *used_before = std::exchange(connection->used, true);
+  const Io ended = connection->reads ? read_by_lane(lock, *connection, within_regions(copies), wait)
+                                     : read_by_messages(lock, *connection, copies, wait);
+  give_line(std::move(connection));
   return ended;
 }
 
@@ -225,13 +232,13 @@ Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& 
 }
 
 // Nobody writes into the targets afterwards: what a lane does by itself ends with its connection.
-Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line,
+Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                         std::span<const Copy> copies, const Deadline& wait) {
-  Reading reading{line};
+  Reading reading{connection};
   Io ended = Io::kDone;
-  for (Nanos until = kNever, moved_at = monotonic_now(); !line.lost;) {
+  for (Nanos until = kNever, moved_at = monotonic_now(); !connection.lost;) {
     if (ended == Io::kDone) copies = copies.subspan(post(reading, copies));
-    const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
+    const unsigned moved = library_.progress(connection.worker) + library_.progress(server_);
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
     if (moved > 0) moved_at = monotonic_now();
@@ -246,41 +253,42 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, Line& line,
     ended = over;
     until = monotonic_now() + timing.rdma_finish;
   }
-  if (!line.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
-  cut(line);
-  while (reading.posted > 0) pause(lock, library_.progress(line.worker) == 0, wait);
+  if (!connection.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
+  cut(connection);
+  while (reading.posted > 0) pause(lock, library_.progress(connection.worker) == 0, wait);
   return ended == Io::kDone ? Io::kLost : ended;
 }
 
 // Nobody writes into the targets afterwards: late answers find no place.
-Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, Line& line,
+Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                             std::span<const Copy> copies, const Deadline& wait) {
   Io ended = Io::kDone;
-  while (ended == Io::kDone && (line.posted + line.awaited > 0 || !copies.empty())) {
-    copies = copies.subspan(ask(line, copies));
-    const unsigned moved = library_.progress(line.worker) + library_.progress(server_);
-    if (line.lost) ended = Io::kLost;
-    if (line.posted + line.owed > 0 && !line.lost) ended = pause(lock, moved == 0, wait);
+  while (ended == Io::kDone && (connection.posted + connection.awaited > 0 || !copies.empty())) {
+    copies = copies.subspan(ask(connection, copies));
+    const unsigned moved = library_.progress(connection.worker) + library_.progress(server_);
+    if (connection.lost) ended = Io::kLost;
+    if (connection.posted + connection.owed > 0 && !connection.lost)
+      ended = pause(lock, moved == 0, wait);
   }
-  line.asked.clear();
-  line.awaited = 0;
+  connection.asked.clear();
+  connection.awaited = 0;
   return ended;
 }
 
 // With a lane that reads by itself: the other side's processor knows nothing of it.
 size_t Fabric::post(Reading& reading, std::span<const Copy> copies) {
-  Line& line = reading.line;
+  UcxConnection& connection = reading.connection;
   const RequestOptions options{kCallbackField | kOfField, 0, nullptr, read_done, 0, &reading};
   size_t next = 0;
-  while (!line.lost && next < copies.size() && line.posted < kPostedMax) {
+  while (!connection.lost && next < copies.size() && connection.posted < kPostedMax) {
     const auto& [target, source, bytes, packed] = copies[next++];
-    void* const key = key_of(line, *packed);
-    line.lost |= key == nullptr;
-    if (line.lost) break;
-    void* const request = library_.read(line.endpoint, target, bytes, source, key, &options);
-    line.posted += is_under_way(request) ? 1 : 0;
+    void* const key = key_of(connection, *packed);
+    connection.lost |= key == nullptr;
+    if (connection.lost) break;
+    void* const request = library_.read(connection.endpoint, target, bytes, source, key, &options);
+    connection.posted += is_under_way(request) ? 1 : 0;
     reading.posted += is_under_way(request) ? 1 : 0;
-    line.lost |= is_failure(request);
+    connection.lost |= is_failure(request);
   }
   return next;
 }
@@ -288,40 +296,40 @@ size_t Fabric::post(Reading& reading, std::span<const Copy> copies) {
 void Fabric::read_done(void* request, int8_t status, void* of) {
   auto& reading = *static_cast<Reading*>(of);
   --reading.posted;
-  posted_done(request, status, &reading.line);
+  posted_done(request, status, &reading.connection);
 }
 
 void Fabric::posted_done(void* request, int8_t status, void* of) {
-  auto& line = *static_cast<Line*>(of);
-  --line.posted;
-  line.lost |= status != kUcxDone;
-  line.library.free_request(request);
+  auto& connection = *static_cast<UcxConnection*>(of);
+  --connection.posted;
+  connection.lost |= status != kUcxDone;
+  connection.library.free_request(request);
 }
 
 // Without: a question, and an answer for each range. The library has such reads too, but a reader
 // that dies during one takes the other side with it. While answers come that earlier calls did not
 // wait for, nothing more is asked: the queue would only grow.
-size_t Fabric::ask(Line& line, std::span<const Copy> copies) {
-  if (copies.empty() || line.posted + line.owed > 0) return 0;
+size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
+  if (copies.empty() || connection.posted + connection.owed > 0) return 0;
   const auto some = copies.first(std::min(copies.size(), kInFlightMax));
-  line.asked.assign(some.begin(), some.end());
-  line.ranges.clear();
-  for (const Copy& copy : some) line.ranges.push_back({copy.source, copy.bytes});
-  line.awaited = some.size();
-  line.owed += some.size();
-  ++line.question;
-  line.moved = monotonic_now();
+  connection.asked.assign(some.begin(), some.end());
+  connection.ranges.clear();
+  for (const Copy& copy : some) connection.ranges.push_back({copy.source, copy.bytes});
+  connection.awaited = some.size();
+  connection.owed += some.size();
+  ++connection.question;
+  connection.moved = monotonic_now();
   const RequestOptions options{kCallbackField | kOfField | kFlagsField,
                                kWithOrigin | kEager,
                                nullptr,
                                posted_done,
                                0,
-                               &line};
-  void* const request =
-      library_.send(line.endpoint, kQuestion, &line.question, sizeof line.question,
-                    line.ranges.data(), line.ranges.size() * sizeof(Range), &options);
-  line.posted += is_under_way(request) ? 1 : 0;
-  line.lost |= is_failure(request);
+                               &connection};
+  void* const request = library_.send(connection.endpoint, kQuestion, &connection.question,
+                                      sizeof connection.question, connection.ranges.data(),
+                                      connection.ranges.size() * sizeof(Range), &options);
+  connection.posted += is_under_way(request) ? 1 : 0;
+  connection.lost |= is_failure(request);
   return some.size();
 }
 
@@ -371,19 +379,21 @@ int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* d
 
 int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, void* data,
                            size_t bytes, const MessageOrigin* origin) {
-  auto& line = *static_cast<Line*>(of);
-  line.owed -= std::min<size_t>(line.owed, 1);
-  line.moved = monotonic_now();
+  auto& connection = *static_cast<UcxConnection*>(of);
+  connection.owed -= std::min<size_t>(connection.owed, 1);
+  connection.moved = monotonic_now();
   Answer::Header about{};
   if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
-  if (about.question != line.question || line.asked.empty()) return kUcxDone;  // nobody waits
+  if (about.question != connection.question || connection.asked.empty())
+    return kUcxDone;  // nobody waits
   const bool whole = (origin->mask & kStillToCome) == 0;
-  if (whole && about.range < line.asked.size() && line.asked[about.range].bytes == bytes) {
-    std::memcpy(line.asked[about.range].target, data, bytes);
-    line.asked[about.range].bytes = UINT64_MAX;  // once
-    --line.awaited;
+  if (whole && about.range < connection.asked.size() &&
+      connection.asked[about.range].bytes == bytes) {
+    std::memcpy(connection.asked[about.range].target, data, bytes);
+    connection.asked[about.range].bytes = UINT64_MAX;  // once
+    --connection.awaited;
   } else {
-    line.lost = true;
+    connection.lost = true;
   }
   return kUcxDone;
 }

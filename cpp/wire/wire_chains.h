@@ -5,7 +5,7 @@
 
 namespace kvstore::wire {
 
-// ---- a long chain is named once (node/named_chains.h) ------------------------------------------
+// ---- a long chain is named once (node/registered_prefixes.h) ------------------------------------------
 
 // It adds keys to the part of a chain that the node has been told, and marks that part as used.
 struct Chain {

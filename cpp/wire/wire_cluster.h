@@ -19,7 +19,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kNodesMax = 1 << 16;
 inline constexpr uint32_t kReportKeysMax = kBatchBlocksMax;  // of one stripe, in one message
-inline constexpr uint32_t kDeparturesMax = 1 << 20;
+inline constexpr uint32_t kEvictionRecordsMax = 1 << 20;
 
 // What a node counts, for whoever looks at a cluster.
 struct NodeCounts {
@@ -69,7 +69,7 @@ struct Locate {
   std::vector<BlockKey>
       head{};  // of a counted one: the chain before `keys`, which is not asked for
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
-  bool wants_roster = false;  // for a removal or an upsert
+  bool wants_membership = false;  // for a removal or an upsert
   // With groups it is a MatchGroups, whose `counted` stands in `run` too. `runs` answers only a
   // counted one: for the first group's blocks, in the shards of this rank and its first size.
   std::vector<Group> groups{};
@@ -77,7 +77,7 @@ struct Locate {
   uint16_t rank = 0;
   std::vector<uint32_t> without{};  // the nodes that the caller cannot reach
   void fields4(auto& c) {
-    c(wants_roster).list(groups, kGroupsMax, 44)(gaps)(rank).list(without, kNodesMax);
+    c(wants_membership).list(groups, kGroupsMax, 44)(gaps)(rank).list(without, kNodesMax);
   }
 };
 struct HeldRun {
@@ -104,9 +104,9 @@ struct Located {
     for (NodeState& state : states) c(state.load.spare_bytes);
     for (ClusterNode& node : nodes) node.fields3(c);
   }
-  uint64_t roster = 0;         // a digest of the members, which all masters compute alike
-  bool any_forgotten = false;  // Removals must be deferred for some.
-  bool durable = false;        // The members are stored and read, and all speak wire 4.
+  uint64_t member_records = 0;  // a digest of the members, which all masters compute alike
+  bool any_forgotten = false;   // Removals must be deferred for some.
+  bool durable = false;         // The members are stored and read, and all speak wire 4.
   // The rest is set if the roster was wanted.
   Nanos complete_in = 0;  // So much longer may members be missing from `nodes`.
   std::vector<uint64_t>
@@ -118,7 +118,7 @@ struct Located {
   uint32_t hits = 0;                // that the master has counted for this question
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
-    c(roster)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
+    c(member_records)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
     c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
   bool stores_removals = false;  // The master stores removals durably for members that are down.
@@ -174,9 +174,9 @@ struct Defer {
 };
 struct Deferred {
   static constexpr Type kType = Type::kDeferred;
-  std::string error;    // It is empty if the removal is stored.
-  uint64_t roster = 0;  // as in Located, and read after that
-  void fields(auto& c) { c(error)(roster); }
+  std::string error;            // It is empty if the removal is stored.
+  uint64_t member_records = 0;  // as in Located, and read after that
+  void fields(auto& c) { c(error)(member_records); }
 };
 // A deferred removal on its way to a member.
 struct Missed {
@@ -201,9 +201,10 @@ struct Join {
   std::vector<uint64_t> storage{};  // the ids of its disks, and of its pool if that is kept
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  uint64_t roster_id = 0;  // This process was a member of that roster, and has been absent since.
-  std::string release{};   // such as "0.5.0"
-  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(roster_id)(release, 64); }
+  uint64_t membership_id =
+      0;                  // This process was a member of that roster, and has been absent since.
+  std::string release{};  // such as "0.5.0"
+  void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
 };
 struct Joined {
   static constexpr Type kType = Type::kJoined;
@@ -247,10 +248,10 @@ struct Report {
   bool leaves = false;  // its last
   std::vector<StripeReport> stripes;
   std::vector<NamespaceVersion> namespaces;  // new ones, and those that were cleared
-  uint64_t news_seen = 0;                    // what `Reported` said last
+  uint64_t updates_seen = 0;                 // what `Reported` said last
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
-    c.list(namespaces, kNamespacesMax, 8)(news_seen);
+    c.list(namespaces, kNamespacesMax, 8)(updates_seen);
   }
   NodeState state{};
   CopyDelta copies{};
@@ -261,14 +262,14 @@ struct Report {
   uint64_t revocations_seen = 0;          // what `Reported` said last; these are in force
   std::vector<MasterMatches> matches{};   // of other masters
   Restart restart{};
-  std::vector<Departure> departures{};
+  std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
   // Of a node that takes eviction plans: its memory, and the mean size of its blocks. Else zero.
   uint64_t planned_bytes = 0, block_bytes = 0;
   std::vector<Prompt> prompts{};  // of standbys, for the leader
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
-    c(restart).list(departures, kDeparturesMax, 9)(policy);
+    c(restart).list(eviction_records, kEvictionRecordsMax, 9)(policy);
     c(planned_bytes)(block_bytes)(state.load.spare_bytes);
     for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
@@ -295,9 +296,9 @@ struct Reported {
   static constexpr Type kType = Type::kReported;
   bool known = true;                         // false: join anew
   std::vector<NamespaceVersion> namespaces;  // whose older versions have been cleared elsewhere
-  uint64_t news_seen = 0;
-  void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(news_seen); }
-  CopyPlan copies{};
+  uint64_t updates_seen = 0;
+  void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(updates_seen); }
+  CopyInstructions copies{};
   uint64_t term = 0;           // the latest that this master knows of
   bool leads = true;           // in that term
   bool knows_versions = true;  // Else it may have missed a clear.
@@ -318,20 +319,20 @@ struct Reported {
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  uint64_t roster = 0;  // as in Located
+  uint64_t member_records = 0;  // as in Located
   // The node is a stored member, and has now been sent every removal and clear that it has missed.
   bool recorded = false;
   std::vector<Missed> missed{};
   void fields4(auto& c) {
-    c(roster)(recorded).list(missed, kMissedMax, 18)(evictions.gain_ppm);
+    c(member_records)(recorded).list(missed, kMissedMax, 18)(evictions.gain_ppm);
     for (Prompt& prompt : prompts) prompt.fields4(c);
     copies.fields4(c);
     matches.fields4(c);
   }
-  uint64_t roster_id = 0;   // It is set once the node is a member of a durable roster.
-  uint64_t stale_mark = 0;  // It is the report's, once that is stored.
+  uint64_t membership_id = 0;  // It is set once the node is a member of a durable roster.
+  uint64_t stale_mark = 0;     // It is the report's, once that is stored.
   void fields5(auto& c) {
-    c(roster_id)(stale_mark);
+    c(membership_id)(stale_mark);
     matches.fields5(c);
   }
 };

@@ -37,13 +37,13 @@ struct NodeState {
   NodeLoad load;
   Route route = Route::kDirect;
   std::array<uint64_t, kCopyReasons> copied_bytes{};  // to it, since its start
-  uint64_t short_blocks = 0;                          // as the master has counted them
+  uint64_t under_replicated_blocks = 0;               // as the master has counted them
   uint64_t disk_capacity_bytes = 0;
   uint32_t disks_off = 0;
   void fields(auto& c) {
     c(number)(load)(route, kRoutes);
     for (uint64_t& bytes : copied_bytes) c(bytes);
-    c(short_blocks)(disk_capacity_bytes)(disks_off);
+    c(under_replicated_blocks)(disk_capacity_bytes)(disks_off);
   }
 };
 
@@ -81,13 +81,13 @@ struct OrderDone {
 struct CopyDelta {
   uint32_t drain = 0;  // It is another number for each drain, and zero if the node does not drain.
   uint64_t hot_room_bytes = 0;
-  uint64_t survey = 0;  // that the offers belong to
+  uint64_t scan = 0;  // that the offers belong to
   std::vector<Offer> offers;
-  bool survey_ends = false;
+  bool scan_ends = false;
   std::vector<HotBlock> hot;
   std::vector<OrderDone> done;
   void fields(auto& c) {
-    c(drain)(hot_room_bytes)(survey).list(offers, kOffersMax, 49)(survey_ends);
+    c(drain)(hot_room_bytes)(scan).list(offers, kOffersMax, 49)(scan_ends);
     c.list(hot, kOffersMax, 48).list(done, kOrdersMax, 13);
   }
   std::vector<UsedBlock> used{};
@@ -127,27 +127,27 @@ struct DryRun {
   uint32_t number = 0;  // It is zero until the count has ended.
   uint64_t blocks = 0;  // that the node holds
   uint64_t only_here = 0, only_here_bytes = 0;
-  uint64_t young = 0;         // of these: they are younger than what any node evicts
-  uint64_t short_blocks = 0;  // Other nodes have them, but fewer than are wanted.
-  void fields(auto& c) { c(number)(blocks)(only_here)(only_here_bytes)(young)(short_blocks); }
+  uint64_t young = 0;                    // of these: they are younger than what any node evicts
+  uint64_t under_replicated_blocks = 0;  // Other nodes have them, but fewer than are wanted.
+  void fields(auto& c) {
+    c(number)(blocks)(only_here)(only_here_bytes)(young)(under_replicated_blocks);
+  }
 };
-struct CopyPlan {
-  uint64_t survey = 0;  // that the node is to answer; zero: none
+struct CopyInstructions {
+  uint64_t scan = 0;    // that the node is to answer; zero: none
   bool counts = false;  // The offers are only counted, so their bytes do not bound a report.
   bool wants_offers = false;
   bool busy = false;  // Copies are under way in the cluster, so idle nodes report often too.
   std::vector<Order> orders;
   DrainProgress drain;  // of the drain that the report named
-  void fields(auto& c) {
-    c(survey)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain);
-  }
-  bool surveys_all = false;          // The survey is for a dry run, and so of all blocks.
+  void fields(auto& c) { c(scan)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain); }
+  bool scans_all = false;            // The survey is for a dry run, and so of all blocks.
   std::vector<uint8_t> elsewhere{};  // For each offer of a drain: 1 if other nodes have taken over.
   std::vector<UsedBlock> used{};     // at other nodes
   Nanos eviction_age_min = kNever;   // of the full nodes
   DryRun dry_run{};
   void fields4(auto& c) {
-    c(surveys_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
+    c(scans_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
   }
 };
 

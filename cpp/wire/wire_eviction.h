@@ -10,7 +10,7 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kVerdictsMax = 1 << 18;    // in one reply
+inline constexpr uint32_t kHintsMax = 1 << 18;       // in one reply
 inline constexpr uint32_t kPromptKeysMax = 1 << 17;  // of the prompts in one message
 inline constexpr uint32_t kPromptTenantBytesMax = 256;
 
@@ -26,18 +26,18 @@ struct Prompt {
   void fields4(auto& c) { c(skip)(extends)(needs_tail)(tenant, kPromptTenantBytesMax); }
 };
 
-struct Verdict {
+struct EvictionHint {
   BlockKey key;
-  bool wanted = false;  // It stays until another verdict. Otherwise it is among the next victims.
-  void fields(auto& c) { c(key)(wanted); }
+  bool retain = false;  // It stays until another verdict. Otherwise it is among the next victims.
+  void fields(auto& c) { c(key)(retain); }
 };
 
 struct EvictionPlan {
-  std::vector<Verdict> verdicts;  // in the order in which they were made
-  bool in_force = false;          // Otherwise the node evicts by LRU, and the next two are zero.
-  Nanos horizon = 0;              // the age at which LRU would evict
-  Nanos oldest = 0;               // The master knows of no older block.
-  void fields(auto& c) { c.list(verdicts, kVerdictsMax, 33)(in_force)(horizon)(oldest); }
+  std::vector<EvictionHint> hints;  // in the order in which they were made
+  bool is_active = false;           // Otherwise the node evicts by LRU, and the next two are zero.
+  Nanos horizon = 0;                // the age at which LRU would evict
+  Nanos oldest = 0;                 // The master knows of no older block.
+  void fields(auto& c) { c.list(hints, kHintsMax, 33)(is_active)(horizon)(oldest); }
   int64_t gain_ppm = 0;  // the plan's hit ratio less LRU's; it is in wire 4
 };
 

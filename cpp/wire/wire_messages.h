@@ -417,8 +417,8 @@ struct Applied {
   // Of a removal or an unpin, and in wire 5 of a session's pin: these bits for each key.
   static constexpr uint8_t kDone = 1, kWasKept = 2;  // The second: it had a pin without a session.
   std::vector<uint8_t> results{};
-  uint64_t roster = 0;  // as the node has last had it in Reported
-  void fields4(auto& c) { c.list(results, kBatchBlocksMax)(roster); }
+  uint64_t member_records = 0;  // as the node has last had it in Reported
+  void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
 // Zero: the next version; a master takes it as the least. Else this one, if it is newer.
 struct Clear {

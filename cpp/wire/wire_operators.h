@@ -6,8 +6,8 @@
 #include <string>
 #include <vector>
 
-#include "wire/wire_demand.h"
 #include "wire/wire_eviction.h"
+#include "wire/wire_hit_stats.h"
 
 namespace kvstore::wire {
 
@@ -35,21 +35,21 @@ struct MasterMatches {
   uint64_t master = 0;  // It is random for each start. Zero means that there are no counts here.
   std::vector<MatchCount> counts;
   std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
-  std::vector<SpaceDemand> demand{};
+  std::vector<SpaceHitStats> hit_stats{};
   Samples samples{};  // since the last of these messages
   void fields(auto& c) {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
-    c.list(demand, kDemandSpacesMax, 124)(samples);
+    c.list(hit_stats, kHitStatsSpacesMax, 124)(samples);
   }
   int64_t period = 0;  // since its start
   void fields4(auto& c) {
     c(period);
-    for (SpaceDemand& space : demand) space.fields4(c);
+    for (SpaceHitStats& space : hit_stats) space.fields4(c);
   }
   Complaints complaints{};  // that its clients have lately made
   void fields5(auto& c) {
     c(complaints);
-    for (SpaceDemand& space : demand) space.fields5(c);
+    for (SpaceHitStats& space : hit_stats) space.fields5(c);
   }
 };
 

@@ -1,4 +1,4 @@
-// Wires 3 and 4: what a client says to a node that has several paths (client/rails.h).
+// Wires 3 and 4: what a client says to a node that has several paths (client/network_paths.h).
 #pragma once
 
 #include "wire/wire.h"

@@ -145,7 +145,7 @@ class Calls:
         for node in gone:
             self._master.forget(node.number)
             self._log.write("info", "node forgotten", {"node": node.number, "address": address})
-        await self._leadership.store_roster()
+        await self._leadership.store_membership()
         return {"forgotten": len(gone), "stored": not self._leadership.trouble}
 
 

@@ -8,7 +8,7 @@ PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compa
 PREFIX/quotas/TENANT   JSON
 PREFIX/revocations/TENANT   the generation of its token, ten digits
 PREFIX/writes          put with each of these three, so etcd's version of this key counts them
-PREFIX/roster/KEY      a member, or a removal that members have missed (cpp/master/roster.h)
+PREFIX/roster/KEY      a member, or a removal that members have missed (cpp/master/member_records.h)
 PREFIX/roster-writes   put with each change of the roster, as PREFIX/writes is with the others
 PREFIX/restores        how many restores the masters have made good, ten digits
 """
@@ -43,8 +43,8 @@ class EtcdState:
         self._revision = 0
         self._writes = (0, 0)  # the counter's create revision, and its count
         self._restores = 0
-        self._roster: dict[str, bytes] = {}
-        self._roster_writes = 0  # at least
+        self._membership: dict[str, bytes] = {}
+        self._membership_writes = 0  # at least
         self._rewound = self._older = False  # until a sync has said so
         self._refusal = ""  # as in `Synced`
         self._published = ("", 0)  # the lease, and the number of nodes
@@ -90,7 +90,7 @@ class EtcdState:
         )
         if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
             return self._sync(nodes)
-        if not self._take_roster(*roster):
+        if not self._take_membership(*roster):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
         if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
@@ -118,7 +118,7 @@ class EtcdState:
             rewound=self._rewound,
             older=self._older,
             behind=behind,
-            roster=self._roster,
+            roster=self._membership,
             leader=_value_in(leader[0]).decode(errors="replace") if leader else "",
             refusal=self._refusal,
             other_masters=others,
@@ -173,16 +173,16 @@ class EtcdState:
             if address not in missed or now - since_s > self._strike_off_s:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
-    def _take_roster(self, listed: Any, changed: Any, writes: Any) -> bool:
+    def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
         """Returns False if etcd has lost changes of the roster. It has a count of its own, since
         the masters write to it before they have noticed a restore."""
         count = int(writes[0]["version"]) if writes else 0
-        rewound, self._roster_writes = count < self._roster_writes, count
-        known = self._roster | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
+        rewound, self._membership_writes = count < self._membership_writes, count
+        known = self._membership | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
         keys = [self._name_in(kv, "roster") for kv in listed]
         if rewound or not all(key in known for key in keys):
             return False
-        self._roster = {key: known[key] for key in keys}
+        self._membership = {key: known[key] for key in keys}
         return True
 
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
@@ -243,7 +243,7 @@ class EtcdState:
             write = {"request_delete_range": {"key": key}}
         self._post("kv/txn", {"success": [write, self._count_write()]})
 
-    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+    def put_membership(self, writes: dict[str, bytes | None]) -> None:
         """See `State`."""
         batch: list[dict[str, Any]] = []
         size = 0
@@ -257,7 +257,7 @@ class EtcdState:
             if len(batch) == WRITES_MAX or size >= WRITE_BYTES or number == len(writes):
                 batch.append({"request_put": {"key": self._key("roster-writes")}})
                 self._post("kv/txn", {"success": batch})
-                self._roster_writes += 1
+                self._membership_writes += 1
                 batch, size = [], 0
 
     def _count_write(self) -> dict[str, Any]:

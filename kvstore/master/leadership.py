@@ -45,7 +45,7 @@ class Leadership:
         else:
             master.set_leadership(0, 0, 0)
             master.await_revocations()
-            master.await_roster()
+            master.await_membership()
 
     async def run(self, on_sync: Callable[[], None] = lambda: None) -> None:
         """Syncs until it is cancelled, and then lets another master lead. `on_sync` follows each
@@ -64,7 +64,7 @@ class Leadership:
                 except StateUnavailable as error:
                     self._tell(str(error))
                 on_sync()
-                await _readable(self._master.roster_fd(), _core.timing_s("etcd_sync"))
+                await _readable(self._master.membership_fd(), _core.timing_s("etcd_sync"))
         finally:
             self._master.set_leadership(self._told[0], 0, 0)
             try:
@@ -73,7 +73,7 @@ class Leadership:
             except StateUnavailable as error:
                 self._log.write("warning", "lease not given back", {"why": error})
 
-    async def store_roster(self) -> None:
+    async def store_membership(self) -> None:
         """Returns once its changes are stored, unless the state is known to be away: they then
         follow with the next sync. Raises StateUnavailable."""
         if self._state is not None and not self.trouble:
@@ -145,18 +145,18 @@ class Leadership:
 
     async def _write_and_read(self, state: State) -> None:
         """A state that takes no writes is still read, so that the master goes on leading."""
-        ticket, writes = self._master.take_roster_writes()
+        ticket, writes = self._master.take_membership_writes()
         try:
             try:
                 if writes:
-                    await self._wait_for(state.put_roster, writes)
+                    await self._wait_for(state.put_membership, writes)
             except StateUnavailable as error:
-                self._master.on_roster_failure(str(error))
+                self._master.on_membership_failure(str(error))
                 await self._read(state, 0)
                 raise
             await self._read(state, ticket)
         except StateUnavailable as error:
-            self._master.on_roster_failure(str(error))
+            self._master.on_membership_failure(str(error))
             raise
 
     async def _read(self, state: State, ticket: int) -> None:
@@ -178,7 +178,7 @@ class Leadership:
             if self._stored.get(namespace) != version:
                 self._master.raise_version(namespace, version)
         self._stored.update(synced.versions)
-        for key in self._master.on_roster_read(ticket, synced.roster, synced.rewound):
+        for key in self._master.on_membership_read(ticket, synced.roster, synced.rewound):
             self._log.write("warning", "damaged entry of the roster ignored", {"key": key})
         quotas = {**synced.quotas, **lost}
         self.quotas = {name: quota for name, quota in quotas.items() if quota != Quota()}

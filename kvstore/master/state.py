@@ -1,5 +1,5 @@
 """What must outlive a master: the namespaces' versions, the tenants' quotas and revocations, and
-the roster of members (cpp/master/roster.h). A single master keeps them in a file; several keep them
+the roster of members (cpp/master/member_records.h). A single master keeps them in a file; several keep them
 in etcd (etcd.py), which also says who leads.
 
 Threads: one at a time. Every call may block, and raises StateUnavailable.
@@ -82,7 +82,7 @@ class State(Protocol):
     def put_generation(self, tenant: str, generation: int) -> None:
         """Revokes the tenant's tokens before it. A higher one that is stored already stays."""
 
-    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+    def put_membership(self, writes: dict[str, bytes | None]) -> None:
         """They take effect in their order. None deletes a key."""
 
     def close(self) -> None:
@@ -167,7 +167,7 @@ class FileState:
         if generation > (generations := self._state.generations).get(tenant, 0):
             self._write(replace(self._state, generations={**generations, tenant: generation}))
 
-    def put_roster(self, writes: dict[str, bytes | None]) -> None:
+    def put_membership(self, writes: dict[str, bytes | None]) -> None:
         """See `State`."""
         merged = {**self._state.roster, **writes}
         roster = {key: value for key, value in merged.items() if value is not None}

@@ -148,7 +148,7 @@ class Rank:
         for pages in self._pages.values():
             while not pages.store.match_prefix(pages.keys).answered:
                 time.sleep(_POLL_S)
-        time.sleep(_core.timing_s("keeper_idle"))  # The session's next round begins to pin.
+        time.sleep(_core.timing_s("maintenance_idle"))  # The session's next round begins to pin.
         while _core.is_pinning():
             time.sleep(_POLL_S)
 

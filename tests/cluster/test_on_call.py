@@ -46,11 +46,11 @@ def test_every_tool_splits_the_prompts_or_says_that_it_cannot(tmp_path):
 
 def test_the_split_forgets_earlier_prompts_and_the_totals_do_not(set_timing):
     with kvstore.open(SPEC, dram="4MiB") as store:
-        set_timing(recent_demand=0.05)
+        set_timing(recent_period=0.05)
         store._native.count_prompts(engine=1, loaded=2, computed=3)
         until(lambda: not store.demand().recent.shares)
         store._native.count_prompts(engine=0, loaded=0, computed=5)
-        set_timing(recent_demand=3600)
+        set_timing(recent_period=3600)
         assert store.demand().recent.shares["computed"] == 1
         assert store.demand().prompt_tokens == {"engine": 1, "store": 2, "computed": 8}
 

@@ -122,7 +122,7 @@ def test_three_masters_have_one_curve_and_one_recording(tmp_path, set_timing):
         for store in stores:
             assert_close(curve_after(store, trace), trace, 960)
         plan = json.loads(run("plan", "--connect", addresses[1], "--json"))
-        set_timing(recent_demand=1)
+        set_timing(recent_period=1)
         assert "twice the memory" in run("stat", addresses[2])
     assert [size["dram_bytes"] // MIB for size in plan["sizes"] if size["today"]] == [4]
     assert plan["token_bytes"] == pytest.approx(4096 / 16, rel=0.15)
@@ -389,6 +389,6 @@ def test_a_curve_that_is_far_from_the_real_hits_says_so(tmp_path, set_timing):
                 store.remove(keys_of(request.hash_ids))
                 serve(store, keys_of(request.hash_ids))
             assert curve_after(store, trace).real_hit_ratio == pytest.approx(0.3, abs=0.05)
-        set_timing(recent_demand=1)
+        set_timing(recent_period=1)
         assert "not to be trusted" in run("plan", "--connect", node.address)
         assert "not to be trusted" in run("stat", node.address)

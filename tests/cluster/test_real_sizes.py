@@ -42,7 +42,7 @@ class Watched(ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.enter_context(
-            timing(chain_life=600, save_order=600, load_life_min=600, load_life_max=1200)
+            timing(chain_ttl=600, save_order=600, load_ttl_min=600, load_ttl_max=1200)
         )
         self.pool = self.enter_context(Pool(folder))
         self.master = self.enter_context(Relay(self.pool.master.address))

@@ -13,7 +13,7 @@ PATIENT = {"transport": "auto", "timeout_s": 60, "match_timeout_s": 60}
 
 @pytest.fixture(autouse=True)
 def nothing_expires(set_timing):
-    set_timing(load_life_max=600, location_life=10**8, master_turn=30)
+    set_timing(load_ttl_max=600, location_ttl=10**8, master_turn=30)
 
 
 def writer_of_new_chains(pool, **options):

@@ -54,7 +54,7 @@ def test_a_client_that_came_before_the_master_gets_the_cluster(tmp_path):
     ids=["match", "exists_async", "get", "get_async", "put", "remove"],
 )
 def test_the_call_that_first_meets_the_master_is_answered(tmp_path, first_call, set_timing):
-    set_timing(settling=0, keeper_busy=600)  # Only a call makes the handshake.
+    set_timing(settling=0, maintenance_busy=600)  # Only a call makes the handshake.
     with Pool(tmp_path) as pool:
         pool.master.kill()
         store = pool.store(wait=False, match_timeout_s=10)

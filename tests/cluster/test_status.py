@@ -46,7 +46,7 @@ def test_names_are_shown_only_with_the_clusters_token(tmp_path):
 
 
 def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path, set_timing):
-    set_timing(recent_demand=5)
+    set_timing(recent_period=5)
     browser = shutil.which("chromium-headless-shell")
     if browser is None:
         pytest.skip("no browser is installed: apt install chromium-headless-shell")

@@ -292,7 +292,7 @@ int cuMemcpyAsync(uint64_t target, uint64_t source, size_t bytes, void* stream) 
 }
 int cuFlushGPUDirectRDMAWrites(int, int) {
   if (const int refused = allowed()) return refused;
-  gpu().see_card();
+  gpu().flush_rdma_writes();
   return 0;
 }
 int cuMemcpyBatchAsync(uint64_t* targets, uint64_t* sources, size_t* sizes, size_t count, void*,

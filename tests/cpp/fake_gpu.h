@@ -252,7 +252,7 @@ class Gpu {
     const std::lock_guard lock(mutex_);
     written_.emplace_back(address, std::vector(source, source + bytes));
   }
-  void see_card() {
+  void flush_rdma_writes() {
     const std::lock_guard lock(mutex_);
     for (const auto& [address, bytes] : written_) std::ranges::copy(bytes, contents(address));
     written_.clear();

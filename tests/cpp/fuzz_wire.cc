@@ -65,8 +65,8 @@ void decode_all(In bytes) {
          Blocks, Release, Released, ViewMade, MakeView, TicketIs, Verified, Complain, Apply,
          Applied, Cleared, Listed, UsageIs, AuditIs, Settle, Settled, Left, Locate, Located,
          NodesAre, Join, Report, Reported, Pull, Pulled, Drain, Replicate, Call, Called,
-         SessionsAre, Explain, Explained, DemandIs, Recorded, Watch, Watched, Defer, Deferred,
-         Tally>(bytes);
+         SessionsAre, Explain, Explained, HitStatsReply, Recorded, Watch, Watched, Defer, Deferred,
+         ClientCounters>(bytes);
 }
 
 }  // namespace

@@ -112,7 +112,7 @@ struct Engine {
   DeviceUse use() const {
     DeviceUse use{device, {}};
     std::string error;
-    use.marks.push_back(device->mark(reinterpret_cast<uintptr_t>(stream), &error));
+    use.marks.push_back(device->record_event(reinterpret_cast<uintptr_t>(stream), &error));
     REQUIRE_MESSAGE(use.marks.back() != nullptr, error);
     return use;
   }

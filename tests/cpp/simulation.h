@@ -87,7 +87,7 @@ inline std::string to_text(const Setup& plan) {
 }
 
 // How often what happened, over all schedules: a fault that never comes tests nothing.
-struct Tally {
+struct ClientCounters {
   uint64_t committed = 0, existed = 0, stale = 0, refused = 0, aborted = 0, late = 0, stops = 0;
   uint64_t reads = 0, corrupt = 0, revoked = 0, views = 0, views_refused = 0, deaths = 0;
   uint64_t stuck = 0, evictions = 0;
@@ -150,8 +150,8 @@ struct SimulatedNode {
 
 struct World {
   // Two nodes with the same keys side by side: nothing is global.
-  World(uint64_t seed, bool printing, Tally& counts)
-      : random(seed), plan(draw_plan(random)), tally(counts), prints(printing) {
+  World(uint64_t seed, bool printing, ClientCounters& counts)
+      : random(seed), plan(draw_plan(random)), client_counters(counts), prints(printing) {
     for (int i = 0; i < 2; ++i) {
       nodes.push_back(std::make_unique<SimulatedNode>(*this, plan, random()));
     }
@@ -171,7 +171,7 @@ struct World {
 
   std::mt19937_64 random;
   const Setup plan;
-  Tally& tally;
+  ClientCounters& client_counters;
   const bool prints;
   Nanos now = 0;
   int step = 0;

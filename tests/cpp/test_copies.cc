@@ -4,7 +4,7 @@
 #include <map>
 #include <numeric>
 
-#include "client/put_plan.h"
+#include "client/put_placement.h"
 #include "cluster/cluster.h"
 
 namespace kvstore::sim {
@@ -68,7 +68,7 @@ TEST_CASE("repair waits for the silence, goes youngest first, and restores the c
   std::iota(youngest_first.rbegin(), youngest_first.rend(), 0);
   CHECK(cluster.arrived == youngest_first);
   CHECK(cluster.num_ordered == 20);
-  CHECK(cluster.short_blocks() == 0);
+  CHECK(cluster.under_replicated_blocks() == 0);
   const auto kept =
       cluster.node(2).blocks().replicas.offers(Replicas::Scope::kReplicated, cluster.now());
   REQUIRE(kept.size() == 20);  // A copy keeps the wanted count, and the age.
@@ -119,15 +119,15 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
   cluster.run(20 * kSecond);
   CHECK(cluster.num_ordered == 3);
   CHECK(cluster.arrived.size() == 3);
-  CHECK(cluster.short_blocks() == 7);
+  CHECK(cluster.under_replicated_blocks() == 7);
 
   // The count falls when a put brings a replica, and when the short blocks are evicted.
   cluster.put(2, 9, 2);
   cluster.run(timing.replica_wait + kSecond);
-  CHECK(cluster.short_blocks() == 6);
+  CHECK(cluster.under_replicated_blocks() == 6);
   cluster.flood(1, 1000);
   cluster.run(kSecond);
-  CHECK(cluster.short_blocks() == 0);
+  CHECK(cluster.under_replicated_blocks() == 0);
   CHECK(cluster.num_ordered == 3);
 }
 
@@ -161,10 +161,10 @@ TEST_CASE("what a drained node leaves short is counted, and repaired once a node
   cluster.drain(0, kSecond);
   cluster.nodes[0].process->terminate();
   cluster.run(2 * kSecond);
-  CHECK(cluster.short_blocks() == 5);
+  CHECK(cluster.under_replicated_blocks() == 5);
   cluster.start(cluster.add_node());
   cluster.run(2 * kSecond);
-  CHECK(cluster.short_blocks() == 0);
+  CHECK(cluster.under_replicated_blocks() == 0);
   CHECK(cluster.arrived.size() == 5);
 }
 
@@ -182,7 +182,7 @@ TEST_CASE("a dry run counts what only this node has, and copies nothing") {
   const ReplicationState::DryRun run = cluster.node(0).replication().dry_run();
   CHECK(run.stage == wire::DrainStage::kDone);
   CHECK(std::array{run.result.blocks, run.result.only_here, run.result.young,
-                   run.result.short_blocks} == std::array<uint64_t, 4>{8, 7, 1, 1});
+                   run.result.under_replicated_blocks} == std::array<uint64_t, 4>{8, 7, 1, 1});
   CHECK(cluster.num_ordered == 0);
 }
 
@@ -195,8 +195,8 @@ TEST_CASE("more removals than there are tombstones stop every copy for a while")
   CHECK(!core.blocks.replicas.refuses(key_of(1), kSecond));
   for (uint32_t block = 2; block < 1'200'000; ++block)
     core.blocks.table.remove(key_of(block), core.space);
-  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + timing.copy_life));
-  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * timing.copy_life));
+  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + timing.copy_ttl));
+  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * timing.copy_ttl));
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {

@@ -1,6 +1,6 @@
 // Blocks in a GPU's memory, on the stand-in of fake_cuda.cc: nothing overtakes the engine's work,
 // nothing is let go too early, and what fails leaves no wrong block.
-#include "gpu/lane.h"
+#include "gpu/device_stream.h"
 #include "gpu_engine.h"
 #include "node/transport_local.h"
 
@@ -154,10 +154,10 @@ TEST_CASE("nothing is made on a device that cannot be entered") {
   Engine engine;
   std::string error;
   fake_refuse_context(true);
-  CHECK(engine.device->mark(0, &error) == nullptr);
+  CHECK(engine.device->record_event(0, &error) == nullptr);
   fake_refuse_context(false);
   CHECK(error.find("enter the GPU") != std::string::npos);
-  CHECK(engine.device->mark(0, &error) != nullptr);
+  CHECK(engine.device->record_event(0, &error) != nullptr);
 }
 
 TEST_CASE("a graph that another thread captures stays whole") {
@@ -176,12 +176,12 @@ TEST_CASE("a graph that another thread captures stays whole") {
 TEST_CASE("planted faults are noticed") {
   Engine engine;
   std::string error;
-  const auto lane = engine.device->take_lane(&error);
+  const auto lane = engine.device->take_stream(&error);
   PrivateSlab pool(kPageBytes);
   auto pin = engine.device->pin({pool.data(), pool.bytes()}, &error);
   REQUIRE_MESSAGE(pin != nullptr, error);
   const BlockMemory page = engine.pages(0, 1)[0];
-  const auto begin_copy = [&](DeviceLane& own) {
+  const auto begin_copy = [&](DeviceStream& own) {
     const BlockSpan span{&page, 0, kPageBytes, reinterpret_cast<uintptr_t>(pool.data())};
     CHECK(own.move({&span, 1}, {}, GpuFlow::kFromGpu, &error));
   };

@@ -36,7 +36,7 @@ struct Pages {
   DeviceUse use() const {
     DeviceUse use{device, {}};
     std::string error;
-    use.marks.push_back(device->mark(reinterpret_cast<uintptr_t>(stream), &error));
+    use.marks.push_back(device->record_event(reinterpret_cast<uintptr_t>(stream), &error));
     return use;
   }
 
@@ -370,7 +370,7 @@ TEST_CASE("a pool is lent in pieces, and a NIC that refuses even those is left o
   served.server.reset();
   on_gpu::take_warnings();
   limit(0, kFrameBytes);
-  limit(1, kPassageBytes);
+  limit(1, kStagingBufferBytes);
   served.serve();
   const auto store = served.connect(PathKind::kUcx);
   REQUIRE_MESSAGE(store, served.error);

@@ -397,7 +397,7 @@ TEST_CASE("a journal brings back what was there, and not what went") {
   const DiskFolder folder;
   std::map<std::string, std::string> table;
   const auto keep_journal = [&](Disks& ssd) {
-    Regions::News news = ssd.disk(0).news(0);
+    Regions::JournalBatch news = ssd.disk(0).next_batch(0);
     for (JournalChange& change : news.changes) {
       if (change.value) {
         table[change.key] = *change.value;
@@ -450,7 +450,7 @@ TEST_CASE("the journal names no region that could not be made durable") {
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   REQUIRE(wait_until([&] { return tiers.node->ssd()->usage().written_bytes > 0; }));
   size_t regions = 0;
-  for (const JournalChange& change : disk.news(0).changes) {
+  for (const JournalChange& change : disk.next_batch(0).changes) {
     regions += change.key[0] == 'r' ? 1 : 0;
     CHECK((change.key[0] != 'r' || !change.value));
   }
@@ -469,7 +469,7 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   for (uint32_t number = 0; forgotten == 0; ++number) {
     REQUIRE(number < 400);
     tiers.put(number);
-    const Regions::News news = ssd.disk(0).news(monotonic_now());
+    const Regions::JournalBatch news = ssd.disk(0).next_batch(monotonic_now());
     // Only its reuse changes the table of the first region a second time.
     tables += std::ranges::count(news.changes, journal_key('r', 0), &JournalChange::key);
     if (tables > 1) forgotten = news.number;
@@ -521,13 +521,13 @@ TEST_CASE("a tenant beyond its quota loses its victims before any younger block"
 TEST_CASE("a damaged table of a region is no table") {
   RegionTable table;
   const std::string space = "space";
-  table.life = 7;
+  table.generation = 7;
   for (uint32_t i = 0; i < 20; ++i)
     table.lines.push_back({i, i * 4096, {key_of(i), &space, 1, 100 + i, 64, {i, i + 1}, "text"}});
   const std::string bytes = table.encode();
   RegionTable again;
   REQUIRE(again.decode(bytes));
-  CHECK(again.life == 7);
+  CHECK(again.generation == 7);
   CHECK(again.lines[3].record.key == key_of(3));
   CHECK(*again.lines[3].record.space == space);
   CHECK(again.encode() == bytes);

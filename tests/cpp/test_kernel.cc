@@ -2,7 +2,7 @@
 #include <numeric>
 #include <random>
 
-#include "gpu/lane.h"
+#include "gpu/device_stream.h"
 #include "gpu_engine.h"
 
 namespace kvstore::on_gpu {
@@ -44,7 +44,7 @@ TEST_CASE("a reciprocal divides every number below 2^31 exactly") {
 TEST_CASE("random layouts go through the kernel and through DMA as the CPU walks them") {
   constexpr uint64_t kBytes = 4 * kRunRoom;
   std::string error;
-  const auto lane = device_with().take_lane(&error);
+  const auto lane = device_with().take_stream(&error);
   uint8_t* const flat = lane->memory(0, 3 * kBytes, &error);
   const uint64_t memory = fake_allocate(kBytes);
   uint8_t* const there = fake_contents(memory);
@@ -73,9 +73,9 @@ TEST_CASE("random layouts go through the kernel and through DMA as the CPU walks
       cursor.next(1)[0] = back[stride.offset(at)] = ours[stride.offset(at)];
 
     GpuPaths no_kernel;
-    const auto by_dma = DeviceLane::open(device_with(), no_kernel, &error);
+    const auto by_dma = DeviceStream::open(device_with(), no_kernel, &error);
     const bool dma = seed % 4 == 0 && bytes < 1024;
-    DeviceLane& own = dma ? *by_dma : *lane;
+    DeviceStream& own = dma ? *by_dma : *lane;
     const auto run = [&](GpuFlow flow) {
       return (dma ? own.move({&span, 1}, stride, flow, &error)
                   : own.launch({&span, 1}, stride, flow, &error)) &&

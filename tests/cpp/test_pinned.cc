@@ -4,8 +4,8 @@
 
 #include <future>
 
+#include "gpu/device_stream.h"
 #include "gpu/gpu_call.h"
-#include "gpu/lane.h"
 #include "gpu_engine.h"
 #include "node/transport_local.h"
 #include "served.h"
@@ -376,7 +376,7 @@ TEST_CASE("many copies go in batches of a bounded size, and singly on the staged
   }
   constexpr size_t kCopies = 1025;
   std::string error;
-  const auto lane = DeviceLane::open(*device, device->paths(), &error);
+  const auto lane = DeviceStream::open(*device, device->paths(), &error);
   uint8_t* const host = lane->memory(0, kCopies, &error);
   const uint64_t memory = fake_allocate(kCopies);
   std::vector<DeviceCopy> copies;

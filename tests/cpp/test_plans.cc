@@ -21,10 +21,10 @@ struct PlannedNode {
     now += kMillisecond;
     REQUIRE(put_block(core, block, kBlockBytes, 0, core.blocks.clock.next(now)) == Status::kOk);
   }
-  void judge(uint32_t first, uint32_t count, bool wanted, Nanos horizon = kStart) {
+  void classify(uint32_t first, uint32_t count, bool wanted, Nanos horizon = kStart) {
     wire::EvictionPlan plan{{}, true, horizon, kStart};
-    for (const BlockKey& key : keys_of(first, count)) plan.verdicts.push_back({key, wanted});
-    core.blocks.verdicts.apply(plan, now);
+    for (const BlockKey& key : keys_of(first, count)) plan.hints.push_back({key, wanted});
+    core.blocks.hints.apply(plan, now);
   }
   bool holds(uint32_t block) const { return core.blocks.table.holds(key_of(block), core.space); }
 
@@ -34,13 +34,13 @@ struct PlannedNode {
 
 TEST_CASE("an unwanted block goes before older ones, unless it is read or handed over") {
   PlannedNode node;
-  node.judge(29, 3, false);
+  node.classify(29, 3, false);
   Blocks& blocks = node.core.blocks;
   const Stamp stamp = make_stamp(blocks.clock.next(node.now), 0);
   blocks.table.release(
       blocks.table.lease(blocks.stripes.name(key_of(29), node.core.space), stamp).value().entry);
   blocks.planned.hand_over(keys_of(30, 1), node.core.space);
-  node.judge(30, 1, false);
+  node.classify(30, 1, false);
   node.put(100);
   CHECK((node.holds(0) && node.holds(29) && node.holds(30) && !node.holds(31)));
   node.put(101);
@@ -50,8 +50,8 @@ TEST_CASE("an unwanted block goes before older ones, unless it is read or handed
 
 TEST_CASE("an overdue block goes before an unwanted one, and a wanted one outlives both") {
   PlannedNode node;
-  node.judge(0, 2, true);
-  node.judge(31, 1, false, 28'500'000);  // LRU would have evicted the blocks 0 to 2.
+  node.classify(0, 2, true);
+  node.classify(31, 1, false, 28'500'000);  // LRU would have evicted the blocks 0 to 2.
   node.put(100);
   CHECK((node.holds(0) && !node.holds(2) && node.holds(31)));
   node.put(101);
@@ -61,8 +61,8 @@ TEST_CASE("an overdue block goes before an unwanted one, and a wanted one outliv
 
 TEST_CASE("without a recent plan a node evicts by LRU") {
   PlannedNode node;
-  node.judge(0, 1, true);
-  node.judge(31, 1, false);
+  node.classify(0, 1, true);
+  node.classify(31, 1, false);
   node.now += 3'000 * kMillisecond;
   node.put(100);
   CHECK((!node.holds(0) && node.holds(31)));
@@ -84,17 +84,17 @@ TEST_CASE("the master names tails first, and only while the nodes lack room") {
   report.planned_bytes = 104 * kBlockBytes;
   report.block_bytes = kBlockBytes;
   report.state.load.free_bytes = 8 * kBlockBytes;
-  const auto wanted = planner.exchange(members, report, {}, true, kStart).verdicts;
-  CHECK(std::ranges::count(wanted, true, &wire::Verdict::wanted) == 96);
+  const auto wanted = planner.exchange(members, report, {}, true, kStart).hints;
+  CHECK(std::ranges::count(wanted, true, &wire::EvictionHint::retain) == 96);
   CHECK(wanted.size() == 96);
 
   report.state.load.free_bytes = 0;
-  const auto victims = planner.exchange(members, report, {}, true, kStart).verdicts;
+  const auto victims = planner.exchange(members, report, {}, true, kStart).hints;
   REQUIRE(victims.size() == 2);
-  CHECK((victims[0].key == key_of(47) && victims[1].key == key_of(46) && !victims[0].wanted));
-  CHECK(members.at(1)->verdicts.coming_bytes == 2 * kBlockBytes);
-  CHECK(planner.exchange(members, report, {}, false, kStart).verdicts.empty());
-  CHECK(members.at(1)->verdicts.coming_bytes == 0);
+  CHECK((victims[0].key == key_of(47) && victims[1].key == key_of(46) && !victims[0].retain));
+  CHECK(members.at(1)->hints.coming_bytes == 2 * kBlockBytes);
+  CHECK(planner.exchange(members, report, {}, false, kStart).hints.empty());
+  CHECK(members.at(1)->hints.coming_bytes == 0);
 }
 
 TEST_CASE("a match counts by its shards, so that one cannot hold the master for long") {
@@ -120,10 +120,10 @@ TEST_CASE("a prompt of several groups has all of a full one, and only the end of
 // It holds what it is given, and keeps the last verdict on each block.
 struct FakeStore : Plan::Store {
   bool holds(const BlockKey& key) override { return held.contains(number_of(key)); }
-  std::vector<bool> judge(std::span<const BlockKey> keys, bool wanted) override {
+  std::vector<bool> classify(std::span<const BlockKey> keys, bool wanted) override {
     std::vector<bool> found;
     for (const BlockKey& key : keys) {
-      verdicts[number_of(key)] = wanted;
+      hints[number_of(key)] = wanted;
       found.push_back(holds(key));
     }
     return found;
@@ -133,12 +133,12 @@ struct FakeStore : Plan::Store {
     plan.matched(keys_of(first, 48), 0, tenant, now += 10'000 * kMillisecond);
     while (plan.evict_one()) continue;
   }
-  size_t num_unwanted(uint32_t first, uint32_t end) const {
-    return static_cast<size_t>(std::count_if(verdicts.lower_bound(first), verdicts.lower_bound(end),
-                                             [](const auto& verdict) { return !verdict.second; }));
+  size_t num_evict_first(uint32_t first, uint32_t end) const {
+    return static_cast<size_t>(std::count_if(hints.lower_bound(first), hints.lower_bound(end),
+                                             [](const auto& hint) { return !hint.second; }));
   }
   std::set<uint32_t> held;
-  std::map<uint32_t, bool> verdicts;
+  std::map<uint32_t, bool> hints;
   Nanos now = kStart;
   Plan plan{*this, 0};
 };
@@ -147,11 +147,11 @@ TEST_CASE("a tenant at its quota has victims of its own, also if its blocks are 
   FakeStore store;
   for (uint32_t prompt = 0; prompt < 4; ++prompt) store.serve(100 * prompt);
   for (uint32_t prompt = 0; prompt < 4; ++prompt) store.serve(1000 + 100 * prompt, 7);
-  CHECK(store.num_unwanted(1000, 2000) == 0);
+  CHECK(store.num_evict_first(1000, 2000) == 0);
   store.plan.set_at_quota({7});
   store.plan.scrub();
   store.serve(1300, 7);
-  CHECK(store.num_unwanted(1000, 2000) == 4);
+  CHECK(store.num_evict_first(1000, 2000) == 4);
   CHECK(store.plan.audit() == "");
 }
 
@@ -161,7 +161,7 @@ TEST_CASE("a plan shrinks by the blocks that a dead node has lost") {
   std::erase_if(store.held, [](uint32_t block) { return block < 200; });
   store.plan.scrub();
   store.serve(300);
-  CHECK(store.num_unwanted(0, 1000) == 2 * 48 + 2);
+  CHECK(store.num_evict_first(0, 1000) == 2 * 48 + 2);
   CHECK(store.plan.audit() == "");
 }
 
@@ -169,7 +169,7 @@ TEST_CASE("a put extends only a prompt that a match has named, and shares its ve
   FakeStore store;
   for (uint32_t prompt = 0; prompt < 2; ++prompt) store.serve(100 * prompt);
   for (const uint32_t parent : {47U, 147U, 247U}) store.plan.extended(keys_of(parent, 3));
-  CHECK((!store.verdicts.at(49) && store.verdicts.at(149) && !store.verdicts.contains(249)));
+  CHECK((!store.hints.at(49) && store.hints.at(149) && !store.hints.contains(249)));
   CHECK(store.plan.audit() == "");
 }
 

@@ -86,8 +86,8 @@ void check_progress(World& world, SimulatedNode& node) {
   REQUIRE(core.blocks.audit(0, 0) == "");
 }
 
-void run_schedule(uint64_t seed, bool printing, Tally& tally) {
-  World world(seed, printing, tally);
+void run_schedule(uint64_t seed, bool printing, ClientCounters& client_counters) {
+  World world(seed, printing, client_counters);
   const std::string plan = to_text(world.plan);
   INFO("KVSTORE_SEED=", seed, " draws ", plan);
   if (printing) printf("seed %lu: %s\n", seed, plan.c_str());
@@ -95,15 +95,15 @@ void run_schedule(uint64_t seed, bool printing, Tally& tally) {
   run_faults(world);
   heal(world);
   for (const auto& node : world.nodes) {
-    tally.evictions += node->core.blocks.table.counters().evictions;
+    client_counters.evictions += node->core.blocks.table.counters().evictions;
     check_progress(world, *node);
   }
 }
 
 TEST_CASE("seeded random schedules keep every promise and heal") {
-  Tally tally;
+  ClientCounters client_counters;
   if (const char* chosen = getenv("KVSTORE_SEED")) {
-    run_schedule(strtoull(chosen, nullptr, 10), true, tally);
+    run_schedule(strtoull(chosen, nullptr, 10), true, client_counters);
     return;
   }
   // Named before it runs, so that a crash names it too.
@@ -111,24 +111,24 @@ TEST_CASE("seeded random schedules keep every promise and heal") {
   for (uint64_t seed = 1; seed <= kSchedules; ++seed) {
     printf(" %lu", seed);
     fflush(stdout);
-    run_schedule(seed, false, tally);
+    run_schedule(seed, false, client_counters);
   }
   printf("\n");
-  CHECK(tally.committed > 1000);
-  CHECK(tally.reads > 1000);
-  CHECK(tally.existed > 20);
-  CHECK(tally.stale > 20);
-  CHECK(tally.refused > 20);
-  CHECK(tally.aborted > 20);
-  CHECK(tally.late > 20);
-  CHECK(tally.stops > 20);
-  CHECK(tally.corrupt > 20);
-  CHECK(tally.revoked > 20);
-  CHECK(tally.views > 20);
-  CHECK(tally.views_refused > 20);
-  CHECK(tally.deaths > 20);
-  CHECK(tally.stuck > 20);
-  CHECK(tally.evictions > 20);
+  CHECK(client_counters.committed > 1000);
+  CHECK(client_counters.reads > 1000);
+  CHECK(client_counters.existed > 20);
+  CHECK(client_counters.stale > 20);
+  CHECK(client_counters.refused > 20);
+  CHECK(client_counters.aborted > 20);
+  CHECK(client_counters.late > 20);
+  CHECK(client_counters.stops > 20);
+  CHECK(client_counters.corrupt > 20);
+  CHECK(client_counters.revoked > 20);
+  CHECK(client_counters.views > 20);
+  CHECK(client_counters.views_refused > 20);
+  CHECK(client_counters.deaths > 20);
+  CHECK(client_counters.stuck > 20);
+  CHECK(client_counters.evictions > 20);
 }
 
 }  // namespace

@@ -12,7 +12,7 @@
 #include <thread>
 #include <vector>
 
-#include "client/keeper.h"
+#include "client/maintenance_thread.h"
 #include "core.h"
 #include "node/transport_local.h"
 #include "transfer/copy_blocks.h"
@@ -175,22 +175,22 @@ TEST_CASE("a save that is waited for passes queued saves, and no save pauses unt
 }
 
 TEST_CASE("a frozen node leaves a keeper's thread for the others") {
-  Keeper keeper;
+  MaintenanceThread maintenance;
   std::atomic<bool> thawed{false};
   std::atomic<int> silent_rounds{0}, healthy_rounds{0};
   std::array<int, 8> frozen{};  // Each is the number of its rounds.
   for (int& rounds : frozen) {
-    keeper.add(&rounds, [&, own = &rounds] {
+    maintenance.add(&rounds, [&, own = &rounds] {
       if ((*own)++ > 0) {
         ++silent_rounds;
         while (!thawed.load()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
       }
-      return Keeper::State::kSilent;
+      return MaintenanceThread::State::kSilent;
     });
   }
-  keeper.add(&healthy_rounds, [&] {
+  maintenance.add(&healthy_rounds, [&] {
     ++healthy_rounds;
-    return Keeper::State::kPending;
+    return MaintenanceThread::State::kPending;
   });
   const Nanos deadline = monotonic_now() + 20'000 * kMillisecond;
   while (healthy_rounds.load() < 5 && monotonic_now() < deadline)
@@ -198,8 +198,8 @@ TEST_CASE("a frozen node leaves a keeper's thread for the others") {
   CHECK(healthy_rounds.load() >= 5);
   CHECK(silent_rounds.load() == 3);
   thawed.store(true);
-  for (const int& rounds : frozen) keeper.remove(&rounds);
-  keeper.remove(&healthy_rounds);
+  for (const int& rounds : frozen) maintenance.remove(&rounds);
+  maintenance.remove(&healthy_rounds);
 }
 
 TEST_CASE("finished transfers nobody collects are bounded") {

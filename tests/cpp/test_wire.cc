@@ -26,9 +26,9 @@ using Messages =
                Audit, AuditIs, Settle, Settled, Locate, Located, Nodes, NodesAre, Join, Joined,
                Report, Reported, Pull, Pulled, Drain, Draining, Replicate, Replicating, Call,
                Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
-               Sessions, SessionsAre, Explain, Explained, AskDemand, DemandIs, Record, Recorded,
-               Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups, GroupsMatched, Tally,
-               Tallied, Probe, Probed>;
+               Sessions, SessionsAre, Explain, Explained, AskHitStats, HitStatsReply, Record,
+               Recorded, Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups,
+               GroupsMatched, ClientCounters, Tallied, Probe, Probed>;
 static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>

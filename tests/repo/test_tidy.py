@@ -23,7 +23,7 @@ CPP_FLOORS = [
         ["values"],
         ["memory", "disk", "wire"],
         ["gpu", "policy"],
-        ["transfer", "demand", "stripes"],
+        ["transfer", "hit_stats", "stripes"],
         ["eviction"],
         ["node", "client"],
         ["member", "server"],

@@ -1,9 +1,9 @@
-// What the real ChainHeads (client/chain_heads.h) needs of a ClusterMap, on a simulated client's I/O.
+// What the real LongPrefixes (client/long_prefixes.h) needs of a ClusterMap, on a simulated client's I/O.
 #pragma once
 
 #include <memory_resource>
 
-#include "client/chain_heads.h"
+#include "client/long_prefixes.h"
 #include "cluster/cluster.h"
 
 namespace kvstore::sim {
@@ -56,7 +56,7 @@ struct ChainMap {
   Options given;
   std::function<wire::Located(KeySpan)> ask_master;
   std::function<wire::Chained(const wire::ClusterNode&, const wire::Chain&)> ask_node;
-  // ChainHeads orders members by their addresses in memory, and a seed must give one history.
+  // LongPrefixes orders members by their addresses in memory, and a seed must give one history.
   std::vector<char> memory = std::vector<char>(1 << 20);
   std::pmr::monotonic_buffer_resource arena{memory.data(), memory.size()};
   std::map<uint64_t, MemberPtr> members{};  // by epoch

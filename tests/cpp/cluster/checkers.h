@@ -227,7 +227,7 @@ class ReplicasAreReal {
                number});
       }
     }
-    const uint64_t counted = cluster_.short_blocks();
+    const uint64_t counted = cluster_.under_replicated_blocks();
     const bool any_drains =
         num_nodes < std::ssize(cluster_.running());  // Its count is of its drain.
     if (!any_drains && (counted > all_short || (by_age && counted < short_in_use)))
@@ -333,7 +333,7 @@ class ReadyServes {
       if (*node->agent->why_unready() == '\0' && node->node->is_restoring() && node->has_restored)
         fail_({4, text_of("the node on host ", node->host,
                           " is ready, and does not serve the blocks of its ",
-                          node->node->inheritance().pending() ? "kept pool" : "disk")});
+                          node->node->warm_restart().pending() ? "kept pool" : "disk")});
     }
   }
   void when_calm() {
@@ -379,8 +379,9 @@ class CallsGoOn {
   }
   void end() {
     from_ = kNever;
-    if (cluster_.etcd.roster.size() > kEntriesMax)
-      fail_({6, text_of(fault_, ", and the roster has ", cluster_.etcd.roster.size(), " entries")});
+    if (cluster_.etcd.member_records.size() > kEntriesMax)
+      fail_({6, text_of(fault_, ", and the roster has ", cluster_.etcd.member_records.size(),
+                        " entries")});
   }
 
  private:

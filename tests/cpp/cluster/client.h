@@ -3,7 +3,7 @@
 #pragma once
 
 #include "client/pin_ledger.h"
-#include "client/put_plan.h"
+#include "client/put_placement.h"
 #include "client/removal.h"
 #include "client/upsert.h"
 #include "cluster/chain_map.h"
@@ -67,7 +67,7 @@ class Client : public Process {
     const auto request_to = [&](size_t end) {
       return PutRequest{std::span(head).first(skip + end), skip, {}, {}};
     };
-    auto long_head = heads_.touch_long(request_to(keys.size()), {});
+    auto long_prefix = heads_.touch_long(request_to(keys.size()), {});
     std::vector<Candidate> candidates;
     for (size_t i = 0; i < nodes_.size(); ++i)
       candidates.push_back({nodes_[i].epoch, nodes_[i].capacity_bytes, host_id(nodes_[i].host),
@@ -75,27 +75,27 @@ class Client : public Process {
     const std::vector<size_t> order = place(keys.front(), candidates, 0);
     std::vector<size_t> items(keys.size());
     std::iota(items.begin(), items.end(), 0);
-    PutPlan plan(order.size(), items, replicas_, true);
+    PutPlacement plan(order.size(), items, replicas_, true);
     bool existed = false;
     while (const auto step = plan.next()) {
       const wire::ClusterNode& node = nodes_[order[step->node]];
       const auto member = chain_map_.member_of(node);
       wire::Put message;
-      if (long_head) {
+      if (long_prefix) {
         message.omitted = static_cast<uint32_t>(skip + step->items.front() - 1);
         message.keys = {head[message.omitted]};
         message.skip = 1;
-        message.after = long_head->at(member).id;
+        message.after = long_prefix->at(member).id;
       }
       const std::vector<Status> statuses =
           put_at(node, std::move(message),
                  std::span(keys).subspan(step->items.front(), step->items.size()), value);
       if (statuses.empty()) continue;
-      if (long_head) long_head->on_put(member, request_to(step->items.back() + 1), statuses);
+      if (long_prefix) long_prefix->on_put(member, request_to(step->items.back() + 1), statuses);
       existed = existed || statuses.front() == Status::kExists;
       plan.on_result(*step, statuses);
     }
-    if (long_head) heads_.keep(std::move(*long_head), request_to(keys.size()));
+    if (long_prefix) heads_.keep(std::move(*long_prefix), request_to(keys.size()));
     return existed;
   }
 
@@ -223,7 +223,7 @@ class Client : public Process {
   }
   bool locate(const std::vector<BlockKey>& keys, bool is_match) {
     wire::Locate message{keys, is_match, is_match};
-    message.wants_roster = !is_match;
+    message.wants_membership = !is_match;
     wire::Located located;
     const Nanos began = now();
     std::map<size_t, Nanos> read_at;  // by each master's host
@@ -322,7 +322,8 @@ class Client : public Process {
       const auto result =
           skips ? Removal::Answer::kApplied
                 : ask_node(node, wire::Apply{static_cast<uint8_t>(operation), keys}, &applied);
-      answers.push_back({applied.lasts ? result : Removal::Answer::kMayNotLast, applied.roster});
+      answers.push_back(
+          {applied.lasts ? result : Removal::Answer::kMayNotLast, applied.member_records});
       if (reach == nullptr || answers.back().result != Removal::Answer::kApplied) continue;
       reach->applied.insert(host_of(node));
       reach->was_pinned |=
@@ -385,7 +386,7 @@ class Client : public Process {
     MemberList list{{},
                     fresh,
                     defers_,
-                    located_.roster,
+                    located_.member_records,
                     located_.any_forgotten,
                     fresh ? located_.complete_in : 0,
                     {},
@@ -450,7 +451,7 @@ class Client : public Process {
                         ask_node(node, message, &chained);
                         return chained;
                       }};
-  ChainHeads<ChainMap> heads_{chain_map_};
+  LongPrefixes<ChainMap> heads_{chain_map_};
 };
 
 }  // namespace kvstore::sim

@@ -84,10 +84,10 @@ class Cluster : public World {
     });
     return at == masters.end() ? nullptr : at->process.get();
   }
-  uint64_t short_blocks() const {  // as the leader shows them
+  uint64_t under_replicated_blocks() const {  // as the leader shows them
     uint64_t sum = 0;
     for (const MemberStatus& member : leader()->master->members(now()))
-      sum += member.state.short_blocks;
+      sum += member.state.under_replicated_blocks;
     return sum;
   }
   bool has_older_wire(uint16_t than = 4) const {

@@ -22,7 +22,7 @@ struct FakeDisk {
   std::map<std::string, uint32_t> versions{};
   std::map<std::string, wire::Label> labels{};
   std::vector<DiskPosition> runs{};
-  uint64_t roster_id = 0;
+  uint64_t membership_id = 0;
   Nanos read_only_until = 0;
 
   bool is_read_only() const { return monotonic_now() < read_only_until; }
@@ -155,9 +155,9 @@ class FakeDiskTier final : public Tier {
   }
   void begin_run() override { disk_.runs.push_back({random_id().low | 1, 0}); }
   std::vector<DiskHistory> histories() const override {
-    return {{disk_.id, disk_.runs, roster_id_}};
+    return {{disk_.id, disk_.runs, membership_id_}};
   }
-  void remember_roster(uint64_t id) override { disk_.roster_id = id; }
+  void remember_membership(uint64_t id) override { disk_.membership_id = id; }
   bool wait_durable(Nanos) override {
     if (unwritten_.empty() && versions_.empty()) return true;
     if (disk_.is_read_only()) return false;
@@ -186,7 +186,7 @@ class FakeDiskTier final : public Tier {
   }
 
   FakeDisk& disk_;
-  const uint64_t roster_id_ = disk_.roster_id;
+  const uint64_t membership_id_ = disk_.membership_id;
   Node* node_ = nullptr;
   TierIndex* index_ = nullptr;
   FakeDisk::Blocks blocks_, reserved_, unwritten_;  // Of the last, null stands for an erasure.

@@ -16,7 +16,7 @@ struct FakeEtcd {
   Nanos away_until = 0, full_until = 0;
   std::vector<wire::Quota> quotas{};
   std::map<std::string, uint32_t> versions{};
-  std::map<std::string, std::string> roster{};
+  std::map<std::string, std::string> member_records{};
   struct Lease {
     Nanos until = 0;
     size_t nodes = 0;  // that its master hears
@@ -26,7 +26,7 @@ struct FakeEtcd {
 
   void restore(const FakeEtcd& snapshot) {
     versions = snapshot.versions;
-    roster = snapshot.roster;
+    member_records = snapshot.member_records;
     ++restores;
   }
 };
@@ -40,16 +40,16 @@ class MasterProcess : public Process {
         master(std::make_shared<Master>(world.scheduler.draw(UINT64_MAX), limits, world.now())),
         world_(world),
         etcd_(etcd),
-        has_roster_(version >= 4),
+        has_membership_(version >= 4),
         listener_(std::make_shared<Listener>(this, epoch, version, serve_master(master),
                                              [this] { on_request(); })) {
-    master->demand.curve.stop();
+    master->hit_stats.curve.stop();
     for (const std::string& address : addresses) world.network.listeners[address] = listener_;
     if (addresses.size() > 1) master->set_paths(addresses);
     if (etcd.kind == StateKind::kNone) {
       master->tenancy.set_quotas({});
     } else {
-      if (has_roster_) master->enrolment.await_store();
+      if (has_membership_) master->registry.await_store();
       master->set_leadership(0, 0, 0, world.now());
       fibers_.push_back(world.scheduler.spawn(*this, [this] { follow_state(); }));
     }
@@ -102,11 +102,11 @@ class MasterProcess : public Process {
     if (has_work()) world_.scheduler.raise(has_work_);
   }
 
-  bool has_work() const { return !calls_.empty() || master->enrolment.wants_sync(); }
+  bool has_work() const { return !calls_.empty() || master->registry.wants_sync(); }
   void follow_state() {
     while (true) {
       const bool synced = sync() && store_versions();
-      if (!synced) master->enrolment.on_failure("etcd is away");
+      if (!synced) master->registry.on_failure("etcd is away");
       for (const Calls::Call& call : std::exchange(calls_, {}))
         master->calls.answer(call.name, synced ? clear(call) : "{}");
       listener_->look_again();
@@ -129,12 +129,13 @@ class MasterProcess : public Process {
     const Nanos began = world_.now();
     const std::set<uint64_t> joined = admitted;
     const bool was_known = read_at > 0;
-    Roster::Writes writes = has_roster_ ? master->enrolment.take_writes() : Roster::Writes();
+    MemberRecords::Writes writes =
+        has_membership_ ? master->registry.take_writes() : MemberRecords::Writes();
     if (!writes.in_order.empty() && !reach()) return false;
     const bool is_refused = !writes.in_order.empty() && is_full();
     if (is_refused) writes = {};
     for (const auto& [key, value] : writes.in_order)
-      value ? void(etcd_.roster[key] = *value) : void(etcd_.roster.erase(key));
+      value ? void(etcd_.member_records[key] = *value) : void(etcd_.member_records.erase(key));
     if (!reach()) return false;
     for (const uint64_t node_epoch : is_refused || !was_known ? std::set<uint64_t>() : joined)
       on_could_store(node_epoch);
@@ -148,7 +149,8 @@ class MasterProcess : public Process {
     stored_versions_ = stored.versions;
     for (const auto& [digest, version] : stored.versions) master->namespaces.raise(digest, version);
     master->tenancy.set_quotas(stored.quotas);
-    if (has_roster_) master->enrolment.on_read(writes.ticket, stored.roster, rewound, world_.now());
+    if (has_membership_)
+      master->registry.on_read(writes.ticket, stored.member_records, rewound, world_.now());
     const bool alone = etcd_.kind == StateKind::kFile;
     master->set_leadership(stored.term,
                            alone   ? kNever
@@ -200,7 +202,7 @@ class MasterProcess : public Process {
 
   World& world_;
   FakeEtcd& etcd_;
-  const bool has_roster_;
+  const bool has_membership_;
   const std::shared_ptr<Listener> listener_;
   std::vector<Scheduler::FiberPtr> fibers_;
   Scheduler::Signal has_work_;

@@ -115,8 +115,8 @@ class NodeProcess : public Process {
     node = Node::open(options, &error, std::move(tier));
     require(node != nullptr, error.c_str());
     if (tier_ != nullptr) tier_->restore(*node);
-    node->inherit();
-    has_kept_pool = node->inheritance().pending();
+    node->restore_kept();
+    has_kept_pool = node->warm_restart().pending();
     has_restored = has_kept_pool || (tier_ != nullptr && tier_->usage().bytes > 0);
   }
 

@@ -262,7 +262,7 @@ class Scenario {
     }
     paused_ = true;
     // An order that a tombstone has failed is tried again until that is gone.
-    scheduler_.sleep(4 * timing.copy_life + timing.survey_max + 10 * kSecond);
+    scheduler_.sleep(4 * timing.copy_ttl + timing.rescan_max + 10 * kSecond);
     copies_.at_the_end(5 * kSecond);
     check_indexes(cluster, fail_);
     removals_.at_the_end(digest_of("objects"));

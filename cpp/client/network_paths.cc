@@ -1,0 +1,401 @@
+#include "client/network_paths.h"
+
+#include <algorithm>
+#include <cmath>
+#include <set>
+
+#include "values/notices.h"
+#include "values/timing.h"
+
+namespace kvstore {
+namespace {
+
+constexpr unsigned kRestDoublings = 5;  // up to 8 s
+constexpr uint64_t kMeasuredBytesMin = 128 << 10;
+constexpr double kTrialBytes = 512 << 10;         // the slice of a rail without a rate
+constexpr double kLastSliceBytes = 1 << 20;       // A smaller share is not halved.
+constexpr double kSliceTime = 50 * kMillisecond;  // at most, so that a rail may slow down
+
+size_t index_of(Flow flow) { return static_cast<size_t>(flow); }
+
+size_t num_nics(const std::vector<NicChoice>& choices) {
+  std::set<std::string> nics;
+  for (const NicChoice& choice : choices) nics.insert(choice.nic);
+  return nics.size() - nics.count("");
+}
+
+}  // namespace
+
+NetworkPaths::NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home)
+    : node_(std::move(node)),
+      choose_at_(monotonic_now() + timing.nic_choice),
+      home_(std::move(home)) {
+  const std::string peer = control.peer(), own_nic = control.own_nic();
+  const bool has_one = control.welcome().paths.empty();
+  const std::vector<std::string> advertised = has_one ? std::vector{peer} : control.welcome().paths;
+  for (size_t number = 0; number < advertised.size(); ++number) {
+    std::string error;
+    const auto address = Address::parse(advertised[number], &error);
+    if (!address || address->local()) continue;
+    addresses_.push_back(*address);
+    numbers_.push_back(has_one ? wire::kNoPath : static_cast<uint8_t>(number));
+  }
+  adopt(choose_nics(addresses_, home_));
+  const auto is_dialled = [&](const NetworkPath& path) {
+    return path.address.text() == dialled.text() || path.address.text() == peer;
+  };
+  const auto same = std::ranges::find_if(paths_, [&](const NetworkPath& path) {
+    return is_dialled(path) && (path.nic.empty() || path.nic == own_nic);
+  });
+  first_ = static_cast<size_t>(same - paths_.begin());
+  if (first_ == paths_.size())
+    paths_.push_back({.address = dialled, .is_spare = std::ranges::any_of(paths_, is_dialled)});
+  works(first_, own_nic);
+  paths_[first_].is_unchecked = control.version() >= 4;
+}
+
+NetworkPaths::NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home)
+    : node_(std::move(node)), rdma_(true), home_(std::move(home)) {
+  for (const std::string& nic : nics)
+    paths_.push_back({{}, wire::kNoPath, wire::nic_path(nic), nic, home_.nearness(nic)});
+}
+
+void NetworkPaths::adopt(std::vector<NicChoice> choices) {
+  const auto is_path = [this](const NicChoice& choice, const NetworkPath& path) {
+    return path.address.text() == addresses_[choice.address].text() && path.via == choice.via;
+  };
+  for (NetworkPath& path : paths_)
+    path.is_spare |= std::ranges::any_of(choices_, [&](auto& old) { return is_path(old, path); });
+  choices_ = std::move(choices);
+  for (const NicChoice& choice : choices_) {
+    auto at = std::ranges::find_if(paths_,
+                                   [&](const NetworkPath& path) { return is_path(choice, path); });
+    if (at == paths_.end()) {
+      at = paths_.insert(at, {.address = addresses_[choice.address],
+                              .number = numbers_[choice.address],
+                              .nic = choice.nic,
+                              .nearness = home_.nearness(choice.nic),
+                              .via = choice.via});
+    }
+    at->is_spare = false;
+  }
+}
+
+void NetworkPaths::choose_again() {
+  if (monotonic_now() < choose_at_) return;
+  choose_at_ = monotonic_now() + timing.nic_choice;
+  std::unique_lock lock(mutex_);
+  const auto serves = [](const NetworkPath& path) { return path.up || path.is_spare; };
+  if (num_nics(choices_) == choices_.size() && home_.nics.empty() &&
+      std::ranges::all_of(paths_, serves))
+    return;
+  const Home home = home_;
+  lock.unlock();
+  std::vector<NicChoice> choices = choose_nics(addresses_, home);
+  const std::vector<LocalAddress> locals = local_addresses();
+  const auto worth = [&](std::vector<NicChoice> some) {
+    std::erase_if(some, [&](const NicChoice& choice) {
+      return std::ranges::none_of(locals, [&](const LocalAddress& local) {
+        return local.ip == choice.via.ip && local.nic == choice.nic;
+      });
+    });
+    const size_t all = num_nics(some);
+    std::erase_if(some, [&](const NicChoice& choice) { return !home.chooses(choice.nic); });
+    return std::pair(num_nics(some), all);
+  };
+  lock.lock();
+  if (worth(choices) > worth(choices_)) adopt(std::move(choices));
+}
+
+std::string NetworkPaths::shared_nics() const {
+  const std::lock_guard lock(mutex_);
+  std::set<std::string> seen, shared;
+  std::string text;
+  for (const NicChoice& choice : choices_) {
+    if (!choice.nic.empty() && !seen.insert(choice.nic).second && shared.insert(choice.nic).second)
+      text += (text.empty() ? "" : ", ") + choice.nic;
+  }
+  return text;
+}
+
+size_t NetworkPaths::size() const {
+  const std::lock_guard lock(mutex_);
+  return paths_.size();
+}
+
+void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
+  const std::lock_guard lock(mutex_);
+  wanted->address = paths_[path].address;
+  wanted->via = paths_[path].via;
+}
+
+// The node is not told of a spare rail's failure, since its address may well work.
+uint8_t NetworkPaths::number(size_t path) const {
+  const std::lock_guard lock(mutex_);
+  return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
+}
+
+void NetworkPaths::set_gpu(std::string gpu) {
+  const std::lock_guard lock(mutex_);
+  home_.gpu = std::move(gpu);
+  for (NetworkPath& path : paths_) path.nearness = home_.nearness(path.nic);
+}
+
+// ---- which to use ------------------------------------------------------------------------------
+
+bool NetworkPaths::up(size_t path) const {
+  const std::lock_guard lock(mutex_);
+  return paths_[path].up;
+}
+
+bool NetworkPaths::has_worked(size_t path) const {
+  const std::lock_guard lock(mutex_);
+  return paths_[path].proven;
+}
+
+bool NetworkPaths::has_other(size_t path) const {
+  const std::lock_guard lock(mutex_);
+  return other_is_up(path);
+}
+
+bool NetworkPaths::other_is_up(size_t path) const {
+  return std::ranges::count(paths_, true, &NetworkPath::up) > (paths_[path].up ? 1 : 0);
+}
+
+std::vector<size_t> NetworkPaths::nearest() const {
+  const auto far = [&](size_t at) { return std::pair(paths_[at].is_spare, paths_[at].nearness); };
+  std::vector<size_t> found;
+  for (size_t step = 0; step < paths_.size(); ++step) {
+    const size_t at = (turn_ + step) % paths_.size();
+    if (!paths_[at].up) continue;
+    if (!found.empty() && far(at) < far(found[0])) found.clear();
+    if (found.empty() || far(at) == far(found[0])) found.push_back(at);
+  }
+  return found;
+}
+
+double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
+  const bool fresh = monotonic_now() - path.measured_at[index_of(flow)] < timing.path_rate_ttl;
+  return fresh ? path.rate[index_of(flow)] : 0;
+}
+
+// Small calls keep to one rail, unless it has less than half the rate of another.
+size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
+  const std::lock_guard lock(mutex_);
+  if (wanted && *wanted < paths_.size() && paths_[*wanted].up) return *wanted;
+  const std::vector<size_t> near = nearest();
+  const auto is_slower = [&](size_t one, size_t other) {
+    return std::ranges::any_of(std::array{Flow::kOut, Flow::kIn}, [&](Flow flow) {
+      const double rate = paths_[one].rate[index_of(flow)];
+      return rate > 0 && 2 * rate < paths_[other].rate[index_of(flow)];
+    });
+  };
+  size_t best = near.front();
+  for (const size_t at : near) best = is_slower(best, at) ? at : best;
+  return best;
+}
+
+// A rail without a rate counts as the fastest, so that it gets one.
+std::optional<size_t> NetworkPaths::deal(Flow flow, uint64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const std::vector<size_t> near = nearest();
+  if (near.empty()) return std::nullopt;
+  double fastest = 0;
+  for (const size_t at : near) fastest = std::max(fastest, fresh_rate(paths_[at], flow));
+  const auto ahead = [&](size_t at) -> double& { return paths_[at].ahead[index_of(flow)]; };
+  const auto end = [&](size_t at) {
+    const double rate = fresh_rate(paths_[at], flow);
+    return ahead(at) + static_cast<double>(bytes) * (rate == 0 ? 1 : fastest / rate);
+  };
+  const size_t best = std::ranges::min(near, {}, end);
+  ahead(best) = end(best);
+  const double least = ahead(std::ranges::min(near, {}, ahead));
+  for (const size_t at : near) ahead(at) -= least;
+  return best;
+}
+
+std::vector<size_t> NetworkPaths::for_slices(Flow flow) const {
+  const std::lock_guard lock(mutex_);
+  std::vector<size_t> near = nearest();
+  std::vector<double> order(paths_.size());
+  for (const size_t at : near) {
+    const double rate = fresh_rate(paths_[at], flow);
+    order[at] = rate == 0 ? 0 : 1 / rate;
+  }
+  std::ranges::stable_sort(near, {}, [&](size_t at) { return order[at]; });
+  return near;
+}
+
+double NetworkPaths::rate(size_t path, Flow flow) const {
+  const std::lock_guard lock(mutex_);
+  return fresh_rate(paths_[path], flow);
+}
+
+std::vector<Address> NetworkPaths::proven() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<Address> addresses;
+  for (const NetworkPath& path : paths_) {
+    if (path.proven && std::ranges::count(addresses, path.address.text(), &Address::text) == 0)
+      addresses.insert(path.up ? addresses.begin() : addresses.end(), path.address);
+  }
+  return addresses;
+}
+
+// ---- what has happened -------------------------------------------------------------------------
+
+void NetworkPaths::moved(size_t path, Flow flow, uint64_t bytes, Nanos took) {
+  const std::lock_guard lock(mutex_);
+  NetworkPath& one = paths_[path];
+  one.bytes[index_of(flow)] += bytes;
+  if (bytes < kMeasuredBytesMin) return;
+  // Times are averaged, not rates, so that one slow slice counts much.
+  const double before = fresh_rate(one, flow);
+  const double time = static_cast<double>(took + 1) / static_cast<double>(bytes);
+  one.rate[index_of(flow)] = before == 0 ? 1 / time : 2 / (time + 1 / before);
+  one.measured_at[index_of(flow)] = monotonic_now();
+}
+
+NetworkPaths::NetworkPath* NetworkPaths::unbound(const Address& address) {
+  const auto at = std::ranges::find_if(paths_, [&](const NetworkPath& path) {
+    return !rdma_ && path.via == Via{} && path.address.text() == address.text();
+  });
+  return at == paths_.end() ? nullptr : &*at;
+}
+
+NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
+  NetworkPath* const known = unbound(address);
+  return known != nullptr ? *known
+                          : paths_.emplace_back(NetworkPath{.address = address, .is_spare = true});
+}
+
+// One lost packet may look like a stall. So the first probe comes at once, and only a second
+// failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
+bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
+  const std::lock_guard lock(mutex_);
+  const Address address = paths_[path].address;
+  // The fault may be at the node's end. Nothing else would notice that of a spare.
+  if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
+    spare->is_unchecked = true;
+  paths_[path].is_unchecked = false;
+  if (!rdma_ && !other_is_up(path)) {
+    for (const Address& other : addresses_) add_unbound(other);  // Probes try them.
+    if (paths_[path].via == Via{}) return false;
+    add_unbound(address).up = true;
+  }
+  NetworkPath& one = paths_[path];
+  const Nanos now = monotonic_now();
+  if (one.up && now - one.up_since > timing.path_healed) one.rests = 0;
+  one.failures += one.up ? 1 : 0;
+  one.up = false;
+  one.probe_at = one.rests == 0 ? now
+                                : now + (timing.path_rest << std::min(
+                                             one.rests - 1, (permanent ? 2 : 1) * kRestDoublings));
+  if (++one.rests < (rdma_ && !one.nic.empty() ? 1U : 2U) || std::exchange(one.warned, true))
+    return true;
+  one.unreported = true;
+  add_notice("warning",
+             shown(node_ + ": the path " + one.name + (one.nic.empty() ? "" : " by " + one.nic) +
+                   " is down (" + why + "), and calls fail over to " +
+                   (other_is_up(path) ? "its other paths" : "TCP")));
+  return true;
+}
+
+void NetworkPaths::works(size_t path, const std::string& nic) {
+  const std::lock_guard lock(mutex_);
+  NetworkPath& one = paths_[path];
+  one.is_unchecked = false;
+  if (one.up) return;
+  // A spare that was the last one up has stayed up, whether it works or not.
+  for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
+  one.up = true;
+  one.proven = true;
+  one.unreported = false;
+  one.up_since = monotonic_now();
+  one.rate = one.ahead = {};
+  one.nic = nic;
+  one.nearness = home_.nearness(nic);
+  if (std::exchange(one.warned, false))
+    add_notice("info", shown(node_ + ": the path " + one.name + " is up again"));
+}
+
+void NetworkPaths::rename(size_t path, std::string name) {
+  const std::lock_guard lock(mutex_);
+  paths_[path].name = std::move(name);
+}
+
+std::vector<size_t> NetworkPaths::due() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<size_t> found;
+  for (size_t at = 0; at < paths_.size(); ++at) {
+    if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
+  }
+  for (size_t at = 0; at < paths_.size(); ++at) {
+    if (paths_[at].is_unchecked) found.push_back(at);  // Others are up by then.
+  }
+  return found;
+}
+
+std::vector<size_t> NetworkPaths::take_unreported() {
+  const std::lock_guard lock(mutex_);
+  std::vector<size_t> found;
+  for (size_t at = 0; at < paths_.size(); ++at) {
+    if (std::exchange(paths_[at].unreported, false)) found.push_back(at);
+  }
+  return found;
+}
+
+std::vector<PathReport> NetworkPaths::report() const {
+  const std::lock_guard lock(mutex_);
+  const std::vector<size_t> near = nearest();
+  std::vector<PathReport> reports;
+  for (size_t at = 0; at < paths_.size(); ++at) {
+    const NetworkPath& path = paths_[at];
+    const char* const working = std::ranges::count(near, at) > 0 ? "active" : "standby";
+    const char* const resting = path.warned ? "down" : "probing";
+    reports.push_back({shown(node_), shown(path.name), shown(path.nic),
+                       path.up && !path.is_unchecked ? working : resting, path.nearness.name(),
+                       path.bytes[0], path.bytes[1], path.failures});
+  }
+  return reports;
+}
+
+// ---- slices ------------------------------------------------------------------------------------
+
+Slicer::Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> ways, size_t items,
+               uint64_t bytes)
+    : paths_(paths),
+      flow_(flow),
+      items_(items),
+      item_bytes_(static_cast<double>(bytes) / static_cast<double>(items)),
+      ways_(ways.begin(), ways.end()) {}
+
+Slicer::Slice Slicer::next(size_t worker) {
+  const std::lock_guard lock(mutex_);
+  const std::optional<size_t> way = std::exchange(ways_[worker], std::nullopt);
+  if (!way || dealt_ == items_) return {};
+  const double rate = paths_.rate(*way, flow_);
+  double workers = 1, all = rate, fastest = rate;
+  for (const std::optional<size_t>& other : ways_) {
+    if (!other) continue;
+    const double theirs = paths_.rate(*other, flow_);
+    workers += 1;
+    all += theirs == 0 ? rate : theirs;
+    fastest = std::max(fastest, theirs);
+  }
+  const double left = static_cast<double>(items_ - dealt_) * item_bytes_;
+  double bytes = std::min(kTrialBytes, left / workers);
+  if (rate > 0) {
+    const double share = left * rate / all;
+    // The others will be done before this rail has moved one item.
+    if (2 * rate < fastest && 2 * share < item_bytes_) return {};
+    bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
+  }
+  if (workers > 1 && !paths_.up(*way)) return {};
+  const auto count = static_cast<size_t>(std::max(1.0, std::round(bytes / item_bytes_)));
+  const Slice slice{dealt_, std::min(count, items_ - dealt_)};
+  dealt_ += slice.count;
+  ways_[worker] = way;
+  return slice;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,54 @@
+// The counts that a client has not yet sent to its node or master. No caller waits for them to go.
+// Threads: any. It reads no clock: `now` is an argument.
+#pragma once
+
+#include <functional>
+#include <mutex>
+
+#include "values/timing.h"
+#include "wire/wire_hit_stats.h"
+
+namespace kvstore {
+
+class PendingCounters {
+ public:
+  // Returns whether to wake the keeper. Otherwise its next round sends them, so that many small
+  // calls share a message. A prompt does not wait. A tally that finds no room is dropped whole.
+  bool add(wire::ClientCounters client_counters, Nanos now) {
+    const std::lock_guard lock(mutex_);
+    const size_t keys = client_counters.num_keys();
+    if (num_keys_ + keys > wire::kCountedKeysMax) return true;
+    num_keys_ += keys;
+    std::ranges::move(client_counters.lookups, std::back_inserter(waiting_.lookups));
+    std::ranges::move(client_counters.prompts, std::back_inserter(waiting_.prompts));
+    for (size_t i = 0; i < kNumUnread; ++i) waiting_.unread[i] += client_counters.unread[i];
+    waiting_.prompt_tokens.add(client_counters.prompt_tokens);
+    waiting_.complaints.add(client_counters.complaints);
+    if (now < quiet_until_ && num_keys_ < kBatchKeys && client_counters.prompts.empty())
+      return false;
+    quiet_until_ = now + timing.maintenance_busy;
+    return true;
+  }
+  // Calls `send` if anything waits, after a send that is under way has ended. They wait on if it
+  // returns false, which says that they have not left.
+  void flush(const std::function<bool(wire::ClientCounters&)>& send) {
+    const std::lock_guard sending(sending_);
+    std::unique_lock lock(mutex_);
+    wire::ClientCounters client_counters = std::exchange(waiting_, {});
+    num_keys_ = 0;
+    lock.unlock();
+    if (client_counters.empty()) return;
+    if (!send(client_counters)) add(std::move(client_counters), 0);
+  }
+
+ private:
+  static constexpr size_t kBatchKeys = 4096;
+  std::mutex sending_;  // It is taken before mutex_.
+  std::mutex mutex_;
+  // Guarded by mutex_.
+  wire::ClientCounters waiting_;
+  size_t num_keys_ = 0;
+  Nanos quiet_until_ = 0;
+};
+
+}  // namespace kvstore

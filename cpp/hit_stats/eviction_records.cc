@@ -1,0 +1,69 @@
+#include "hit_stats/eviction_records.h"
+
+#include <algorithm>
+
+namespace kvstore {
+namespace {
+
+constexpr uint64_t kEvictionRecordsMin = 1 << 16;
+constexpr unsigned kTagAt = 36, kCauseAt = 32;
+
+// A name's lowest bits choose the part and the bucket, and bits 35 to 62 are the tag.
+uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagAt); }
+auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buckets.size() - 1)]; }
+
+}  // namespace
+
+// Both halves begin with all entries. Those in the wrong half are never found, and age out.
+void EvictionRecords::grow(Buckets& buckets, bool sampled) const {
+  const uint64_t wanted = std::max(kEvictionRecordsMin, held_.load(std::memory_order_relaxed) / 2) /
+                          (sampled ? 4 : 1) / kParts / kWays;
+  if (buckets.size() >= wanted) return;
+  Buckets larger(std::bit_ceil(wanted));
+  for (size_t i = 0; i < larger.size() && !buckets.empty(); ++i)
+    larger[i] = buckets[i % buckets.size()];
+  buckets = std::move(larger);
+}
+
+void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
+  const auto [name, cause] = eviction_record;
+  if (cause >= Cause::kEvictedDram && cause <= Cause::kRefusedSsd)
+    num_evicted_.fetch_add(1, std::memory_order_relaxed);
+  const auto tick = static_cast<uint32_t>(std::max<Nanos>(0, now - start_) / kTick);
+  const uint64_t tag = tag_of(name);
+  Part& part = parts_[name % kParts];
+  const std::lock_guard lock(part.mutex);
+  for (size_t table = 0; table < ((name & kLongBit) != 0 ? 2U : 1U); ++table) {
+    try {
+      grow(part.tables[table], table == 1);
+    } catch (const std::bad_alloc&) {  // The horizon tells what was not remembered.
+      horizons_[table].store(tick, std::memory_order_relaxed);
+      continue;
+    }
+    // A bucket has its entries in order, the newest first.
+    auto& words = bucket_of(part.tables[table], name).words;
+    const auto old = std::find_if(words.begin(), words.end() - 1,
+                                  [&](uint64_t word) { return word >> kTagAt == tag; });
+    const auto forgotten = static_cast<uint32_t>(*old);
+    if (*old >> kTagAt != tag && forgotten > horizons_[table].load(std::memory_order_relaxed))
+      horizons_[table].store(forgotten, std::memory_order_relaxed);
+    std::move_backward(words.begin(), old, old + 1);
+    words[0] = tag << kTagAt | uint64_t{static_cast<uint8_t>(cause)} << kCauseAt | tick;
+  }
+}
+
+std::optional<EvictionRecords::Known> EvictionRecords::find(uint64_t name) const {
+  const Part& part = parts_[name % kParts];
+  const std::lock_guard lock(part.mutex);
+  for (size_t table = 0; table < ((name & kLongBit) != 0 ? 2U : 1U); ++table) {
+    if (part.tables[table].empty()) continue;
+    for (const uint64_t word : bucket_of(part.tables[table], name).words) {
+      if (word >> kTagAt == tag_of(name))
+        return Known{static_cast<Cause>(word >> kCauseAt & 15),
+                     time_of(static_cast<uint32_t>(word))};
+    }
+  }
+  return std::nullopt;
+}
+
+}  // namespace kvstore

@@ -1,0 +1,449 @@
+#include "master/copy_scheduler.h"
+
+#include <algorithm>
+#include <unordered_set>
+#include <utility>
+
+#include "values/timing.h"
+
+namespace kvstore {
+namespace {
+
+using wire::CopyReason;
+
+// The window of one node: what may be ordered from it and not be done.
+constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
+constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // for requests and uses, of one node
+constexpr size_t kRecheckKeys = 16384;                    // in one tick
+constexpr int kUsualReplicasMax = 3;
+constexpr uint8_t kDrainFailuresMax = 6;  // of one block
+
+void scan_soon(Member& member, bool repairs) {
+  member.copies.scan_due = 0;
+  member.copies.repair_due |= repairs;
+}
+
+// The drain looks at all of its blocks again. A copying pass that is under way does not cover them.
+void drain_again(Member& member) {
+  MemberCopies& copies = member.copies;
+  copies.scan.began = copies.drain.covered_until = MemberCopies::Drain().covered_until;
+  copies.drain.rounds = 0;
+  copies.scan_due = 0;
+}
+
+bool is_drain_running(const Member* member) {
+  return member->is_source() && member->copies.drain.progress.stage == wire::DrainStage::kRunning;
+}
+
+}  // namespace
+
+std::vector<CopyScheduler::Replicas> CopyScheduler::locate(std::span<const BlockKey> keys) const {
+  std::vector<Replicas> all;
+  all.reserve(keys.size());
+  for (const Holders& found : index_.locate_with_hidden(keys)) {
+    Replicas& replicas = all.emplace_back();
+    for (const NodeNumber number : found.nodes) {
+      if (std::ranges::count(away_, number, &Away::number) > 0) {
+        ++replicas.count;
+      } else if (Member* const member = members_.find(number)) {
+        replicas.holders.push_back(member);
+        replicas.count += member->counts_as_replica() ? 1 : 0;
+      }
+    }
+  }
+  return all;
+}
+
+// ---- membership --------------------------------------------------------------------------------
+
+void CopyScheduler::on_event(Member& member, Members::Event event) {
+  using enum Members::Event;
+  MemberCopies& copies = member.copies;
+  if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
+  if (event == kRejoined && std::exchange(copies.scan, {}).pass != Pass::kNone)
+    scan_soon(member, true);  // It has forgotten its survey.
+  if (event == kBack) on_destination(member);
+  if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
+    on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
+}
+
+// After a finished drain nothing is repaired: that would copy again what the drain has given up.
+void CopyScheduler::on_loss(bool repairs) {
+  for (Away& away : away_) away.needs_repair |= repairs;
+  for (const auto& [number, member] : members_.table()) {
+    if (member->drains() && repairs) drain_again(*member);
+    if (!member->drains()) scan_soon(*member, repairs);
+  }
+}
+
+// The short blocks are known, but for the member's own, and those of nodes that report no uses.
+void CopyScheduler::on_destination(Member& member) {
+  for (Away& away : away_) away.needs_repair = true;
+  for (const auto& [number, other] : members_.table()) {
+    if (other->drains()) {
+      if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
+    } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
+               other->node.version < 4) {
+      scan_soon(*other, true);
+    }
+  }
+}
+
+// A restart by itself repairs nothing: in a full cluster that would copy what was evicted for its age.
+void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
+                                 Nanos now) {
+  MemberCopies& copies = member.copies;
+  if (restart.away_for > 0) {
+    if (std::exchange(copies.restarts, true)) return;
+    // With so few nodes left, the puts of the meantime may stay short of replicas.
+    const auto takes = [](const auto& row) { return row.second->is_destination(); };
+    const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
+    const bool repairs =
+        copies.repair_due || copies.scan.pass == Pass::kRepair ||
+        copies.queue.blocks.size() + copies.queue.failed.size() + member.orders.keys_out > 0;
+    away_.push_back({member.node.number, member.node.address, id,
+                     later(now, std::min(restart.away_for, timing.restart_max)), few || repairs});
+    return orders_.fail_all_to(member);
+  }
+  const auto precedes = [&](const Away& away) {
+    return away.number != member.node.number &&
+           (away.address == member.node.address || away.id == id);
+  };
+  copies.resumes = std::ranges::any_of(away_, precedes);
+  const bool has_restored =
+      std::exchange(copies.restoring, restart.restoring) && !restart.restoring;
+  if (has_restored && !copies.resumes) on_destination(member);
+  if (restart.restoring || !copies.resumes) return;
+  const auto needs_repair = [&](const Away& away) { return precedes(away) && away.needs_repair; };
+  end_restarts(precedes, !restart.has_kept || std::ranges::any_of(away_, needs_repair));
+}
+
+void CopyScheduler::give_up_restart(const Member& member) {
+  end_restarts([&](const Away& away) { return away.number == member.node.number; }, true);
+}
+
+void CopyScheduler::end_restarts(const std::function<bool(const Away&)>& ends, bool repairs) {
+  for (const Away& away : away_) {
+    if (ends(away)) index_.strike_off(away.number);
+  }
+  if (std::erase_if(away_, ends) > 0 && repairs) on_loss(true);
+}
+
+void CopyScheduler::tick(Nanos now) {
+  end_restarts([&](const Away& away) { return away.until <= now; }, true);
+  eviction_age_min_ = kNever;
+  for (const auto& [number, member] : members_.table()) {
+    if (member->is_destination() && member->state.load.free_bytes == 0)
+      eviction_age_min_ = std::min(eviction_age_min_, member->state.load.eviction_age);
+  }
+  std::vector<BlockKey> keys(std::min(kRecheckKeys, under_replicated_.size()));
+  auto next = under_replicated_.upper_bound(rechecked_.bytes);
+  for (BlockKey& key : keys) {
+    if (next == under_replicated_.end()) next = under_replicated_.begin();
+    rechecked_ = key = {next++->first};
+  }
+  recheck(keys);
+}
+
+void CopyScheduler::begin_term() {
+  for (const auto& [number, member] : members_.table()) orders_.fail_all_to(*member);
+  under_replicated_.clear();
+  for (const auto& [number, member] : members_.table()) {
+    MemberCopies& copies = member->copies;
+    copies.scan = {};
+    copies.queue = {};
+    copies.num_under_replicated = 0;
+    if (member->drains()) copies.drain.progress.stage = wire::DrainStage::kRunning;
+  }
+  on_loss(true);
+}
+
+// ---- reports -----------------------------------------------------------------------------------
+
+wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyDelta& delta,
+                                               bool settled, Nanos now) {
+  if (!member.state.load.known) return {};
+  MemberCopies& copies = member.copies;
+  const bool was_destination = member.is_destination();
+  note_drain(member, delta);
+  if (member.is_destination() && !was_destination && !copies.resumes) on_destination(member);
+  copies.hot_room_bytes = delta.hot_room_bytes;
+  for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
+  take_uses(member, delta, now);
+  if (delta.uses_lost && !member.drains()) {
+    copies.scan_due = std::min(copies.scan_due, now + timing.rescan_max);
+    copies.repair_due = true;
+  }
+  wire::CopyInstructions plan = take_instructions(member);
+  if (copies.scan.pass != Pass::kNone && delta.scan == copies.scan.number) {
+    take_offers(member, delta, now, &plan);
+    if (delta.scan_ends) end_scan(member, now);
+  }
+  if (settled && member.is_source()) take_hot(member, delta.hot);
+  const bool may_plan = member.is_source() && (settled || member.drains());
+  if (may_plan) order_queued(member, now);
+  if (member.is_source()) begin_scan(member, delta.dry_run, settled, now);
+
+  const Pass pass = copies.scan.pass;
+  plan.scan = pass == Pass::kNone ? 0 : copies.scan.number;
+  plan.counts = true;
+  plan.scans_all = pass == Pass::kDryRun;
+  plan.wants_offers = pass != Pass::kNone && may_plan &&
+                      (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
+  plan.busy = !orders_.empty() || pass != Pass::kNone ||
+              (may_plan && !copies.queue.blocks.empty()) || is_drain_running(&member);
+  plan.orders = std::exchange(member.orders.unsent, {});
+  plan.drain = member.drains() ? copies.drain.progress
+                               : wire::DrainProgress{.left = copies.num_under_replicated};
+  if (copies.dry_run.number == delta.dry_run) plan.dry_run = copies.dry_run;
+  return plan;
+}
+
+wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDelta& delta) {
+  if (!member.state.load.known) return {};
+  note_drain(member, delta);
+  take_uses(member, delta, std::nullopt);
+  wire::CopyInstructions plan = take_instructions(member);
+  plan.orders = member.orders.unsent;
+  std::erase_if(plan.orders,
+                [](const auto& order) { return order.reason != CopyReason::kRequest; });
+  // Only the leader hears what has become of orders.
+  if (member.orders.keys_in > 0) orders_.fail_all_to(member);
+  member.copies.queue = {};
+  return plan;
+}
+
+wire::CopyInstructions CopyScheduler::take_instructions(Member& member) const {
+  wire::CopyInstructions plan;
+  plan.used = std::exchange(member.copies.used_elsewhere, {});
+  plan.eviction_age_min = eviction_age_min_;
+  return plan;
+}
+
+// A stop after an operator's drain is a new drain, which must not copy the same blocks again.
+void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
+  MemberCopies& copies = member.copies;
+  const bool is_first = !std::exchange(copies.known, true);
+  if (copies.drain.number == delta.drain) return;
+  const MemberCopies::Drain before = std::exchange(copies.drain, {});
+  copies.scan = {};
+  copies.queue = {};
+  copies.scan_due = 0;
+  if (delta.drain == 0) return;
+  copies.drain.number = delta.drain;
+  copies.drain.is_whole = delta.drains_all || member.state.disk_capacity_bytes == 0;
+  copies.drain.since_join = is_first;
+  copies.drain.progress.stage = wire::DrainStage::kRunning;
+  if (before.is_whole) copies.drain.covered_until = before.covered_until;
+  orders_.fail_all_to(member);
+}
+
+// A block that was put has the same age on its other nodes, where a refresh would count as its reuse.
+void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
+                              std::optional<Nanos> repairs_at) {
+  if (delta.used.empty()) return;
+  MemberCopies& copies = member.copies;
+  const auto all = replicas_of(delta.used, [](const auto& used) { return used.block.key; });
+  std::vector<UnderReplicatedBlock> wanted;
+  for (size_t i = 0; i < all.size(); ++i) {
+    const wire::Offer& block = delta.used[i].block;
+    for (Member* const other : all[i].holders) {
+      std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
+      if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
+        unsent.push_back(delta.used[i]);
+    }
+    if (!repairs_at || all[i].count >= block.replicas) continue;
+    const bool was_lost = copies.repair_due || copies.scan.pass == Pass::kRepair ||
+                          under_replicated_.contains(block.key.bytes);
+    wanted.push_back({block.key, block.bytes, *repairs_at - block.age, block.replicas,
+                      was_lost ? CopyReason::kRepair : CopyReason::kRequest});
+  }
+  std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
+  // It is bounded, but for what a survey adds: that is what is counted as short.
+  if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
+    queue.insert(queue.begin(), wanted.begin(), wanted.end());
+  } else if (!member.drains()) {
+    scan_soon(member, true);
+  }
+}
+
+// ---- short blocks ------------------------------------------------------------------------------
+
+// Returns whether the member is to be the source of copies. A drain answers for its own blocks.
+bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
+                                           const Replicas& replicas) {
+  if (replicas.count >= block.replicas || !replicas.has(member)) return false;
+  if (block.reason == CopyReason::kDrain) return true;
+  if (std::ranges::any_of(replicas.holders, is_drain_running)) return false;
+  if (under_replicated_.try_emplace(block.key.bytes, member.node.number, block.replicas).second)
+    ++member.copies.num_under_replicated;
+  return true;
+}
+
+void CopyScheduler::recheck(std::span<const BlockKey> keys) {
+  const std::vector<Replicas> all = locate(keys);
+  for (size_t i = 0; i < keys.size(); ++i) {
+    const auto at = under_replicated_.find(keys[i].bytes);
+    if (at == under_replicated_.end()) continue;
+    Counted& counted = at->second;
+    Member* const owner = members_.find(counted.owner);
+    if (owner != nullptr) --owner->copies.num_under_replicated;
+    const auto next = std::ranges::max_element(all[i].holders, {}, [&](const Member* holder) {
+      return std::tuple(holder->is_source(), !holder->drains(), holder == owner);
+    });
+    if (all[i].count >= counted.replicas || next == all[i].holders.end() || !(*next)->is_source()) {
+      under_replicated_.erase(at);
+      continue;
+    }
+    counted.owner = (*next)->node.number;
+    ++(*next)->copies.num_under_replicated;
+    if (*next != owner && !(*next)->drains())
+      scan_soon(**next, true);  // The old owner had it queued.
+  }
+}
+
+void CopyScheduler::order_queued(Member& source, Nanos now) {
+  MemberCopies::Queue& queue = source.copies.queue;
+  if (!queue.failed.empty() && queue.retry_at == kNever) {
+    queue.backoff = std::clamp(2 * queue.backoff, timing.rescan_min, timing.rescan_max);
+    queue.retry_at = source.drains() ? now : now + queue.backoff;
+  }
+  if (queue.retry_at <= now) {
+    queue.blocks.insert(queue.blocks.begin(), queue.failed.begin(), queue.failed.end());
+    queue.failed.clear();
+    queue.retry_at = kNever;
+  }
+  const auto has_room = [&] {
+    return source.orders.keys_out < kWindowKeys && source.orders.bytes_out < kWindowBytes;
+  };
+  if (queue.blocks.empty() || !has_room()) return;
+  const auto reaches = [&](const Member& other) {
+    return source.state.route != wire::Route::kOwnHost || other.host == source.host;
+  };
+  // After a failure it draws other destinations, in case a pair of nodes cannot connect.
+  DestinationChooser chooser(members_.table(), queue.num_failures);
+  const std::vector<UnderReplicatedBlock> some(
+      queue.blocks.begin(),
+      queue.blocks.begin() + std::min<ptrdiff_t>(wire::kOffersMax, std::ssize(queue.blocks)));
+  std::vector<Replicas> all = replicas_of(some, &UnderReplicatedBlock::key);
+  for (size_t i = 0; i < some.size() && has_room(); ++i, queue.blocks.pop_front()) {
+    const UnderReplicatedBlock& block = some[i];
+    Replicas& replicas = all[i];
+    if (!count_under_replicated(source, block, replicas)) continue;
+    for (Member* const coming : orders_.destinations_of(block.key)) {
+      if (block.reason == CopyReason::kDrain) return;  // It must see what becomes of that copy.
+      replicas.count += replicas.has(*coming) ? 0 : 1;
+      replicas.holders.push_back(coming);
+    }
+    for (; replicas.count < block.replicas; ++replicas.count) {
+      Member* const to =
+          chooser.choose(block.key, block.bytes, now - block.used_at, replicas.holders, reaches);
+      if (to == nullptr) break;
+      orders_.add(source, *to, block);
+      replicas.holders.push_back(to);
+    }
+  }
+}
+
+void CopyScheduler::on_order_end(const CopyOrders::Flight& flight, const wire::OrderDone& done) {
+  std::vector<BlockKey> keys;
+  for (const UnderReplicatedBlock& block : flight.blocks) {
+    if (under_replicated_.contains(block.key.bytes)) keys.push_back(block.key);
+  }
+  recheck(keys);
+  Member* const source = members_.find(flight.source);
+  if (source == nullptr) return;
+  MemberCopies::Queue& queue = source->copies.queue;
+  MemberCopies::Drain& drain = source->copies.drain;
+  const bool of_drain = flight.blocks.front().reason == CopyReason::kDrain;
+  if (of_drain) {
+    drain.copied |= done.copied > 0;
+    drain.progress.moved += done.copied;
+    drain.progress.left -= std::min<uint64_t>(drain.progress.left, done.copied);
+  }
+  if (!done.failed && queue.failed.empty()) queue.backoff = 0;
+  if (!done.failed || of_drain != source->drains()) return;
+  ++queue.num_failures;
+  const std::unordered_set<BlockKey, HashKey> arrived(done.arrived.begin(), done.arrived.end());
+  for (UnderReplicatedBlock block : flight.blocks) {
+    if (arrived.contains(block.key)) continue;
+    if (of_drain && ++block.failures == kDrainFailuresMax) {
+      drain.failed = true;
+    } else if (block.replicas > 0) {
+      queue.failed.push_back(block);
+    }
+  }
+}
+
+// ---- hot blocks, and requests ------------------------------------------------------------------
+
+void CopyScheduler::take_hot(Member& member, const std::vector<wire::HotBlock>& hot) {
+  if (hot.empty()) return;
+  const std::vector<Replicas> all = replicas_of(hot, &wire::HotBlock::key);
+  std::unordered_map<uint64_t, Member*> by_host;  // the node with the most room for hot copies
+  for (const auto& [number, other] : members_.table()) {
+    if (!other->is_destination()) continue;
+    Member*& best = by_host[other->host];
+    if (best == nullptr || other->copies.hot_room_bytes > best->copies.hot_room_bytes)
+      best = other.get();
+  }
+  DestinationChooser chooser(members_.table(), 0, true);
+  for (size_t i = 0; i < hot.size(); ++i) {
+    const wire::HotBlock& block = hot[i];
+    const Nodes& holders = all[i].holders;
+    const auto fits = [&](const Member& other) {
+      return other.copies.hot_room_bytes >= block.bytes && other.orders.keys_in < kWindowKeys;
+    };
+    const auto at_reader = [&](const Member* holder) {
+      return holder->host == block.reader && holder->is_destination();
+    };
+    Member* to = nullptr;
+    if (block.reader == 0 && holders.size() < kSpreadReplicasMax) {
+      to = chooser.choose(block.key, block.bytes, 0, holders, fits);
+    } else if (by_host.contains(block.reader) && std::ranges::none_of(holders, at_reader)) {
+      to = by_host[block.reader];
+    }
+    if (to == nullptr || !fits(*to) || !all[i].has(member)) continue;
+    to->copies.hot_room_bytes -= block.bytes;
+    orders_.add(member, *to, {block.key, block.bytes, 0, 0, CopyReason::kHot});
+  }
+}
+
+void CopyScheduler::replicate(std::span<const BlockKey> keys, const std::string& node,
+                              uint8_t replicas, Nanos now, wire::Replicating* answer) {
+  Member* named = nullptr;
+  for (const auto& [number, member] : members_.table()) {
+    if (member->node.address == node) named = member.get();
+  }
+  if (!node.empty() && (named == nullptr || !named->is_destination())) {
+    answer->refusal = named == nullptr ? "is no node of this cluster"
+                                       : "takes no copies: it is silent, drains, or speaks wire 1";
+    return;
+  }
+  std::vector<Replicas> all = locate(keys);
+  DestinationChooser chooser(members_.table(), 0);
+  const auto has_time = [](const Member& member) { return member.orders.keys_in < kQueuedKeysMax; };
+  for (size_t i = 0; i < keys.size(); ++i) {
+    Nodes& holders = all[i].holders;
+    const auto first = std::ranges::find_if(holders, &Member::is_source);
+    if (first == holders.end() || std::ranges::count(holders, named) > 0) continue;
+    Member& source = **first;
+    for (Member* const coming : named != nullptr ? Nodes() : orders_.destinations_of(keys[i])) {
+      all[i].count += all[i].has(*coming) ? 0 : 1;
+      holders.push_back(coming);
+    }
+    for (auto more = named != nullptr ? 1 : replicas - static_cast<int>(all[i].count); more > 0;
+         --more) {
+      Member* const to =
+          named != nullptr ? named : chooser.choose(keys[i], 0, 0, holders, has_time);
+      if (to == nullptr || !has_time(*to)) break;
+      orders_.add(
+          source, *to,
+          {keys[i], 0, now, named != nullptr ? uint8_t{0} : replicas, CopyReason::kRequest});
+      holders.push_back(to);
+      ++answer->ordered;
+    }
+  }
+}
+
+}  // namespace kvstore

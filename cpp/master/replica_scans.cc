@@ -1,0 +1,120 @@
+// The surveys of copy_scheduler.h: one pass after the other over a node's blocks.
+#include "master/copy_scheduler.h"
+#include "values/timing.h"
+
+namespace kvstore {
+namespace {
+
+constexpr unsigned kDrainRoundsMax = 6;
+
+}  // namespace
+
+// A pass that has begun is finished, or frequent changes of the members would let none get anywhere.
+// Only a dry run interrupts it, since an operator waits.
+void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
+  MemberCopies& copies = member.copies;
+  if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
+    if (!settled) return;
+    if (copies.scan.pass != Pass::kNone) copies.scan_due = 0;
+    if (copies.scan.pass == Pass::kDrainCopy) copies.drain.rounds = 0;
+    copies.repair_due |= copies.scan.pass == Pass::kRepair;
+    copies.scan = {Pass::kDryRun, next_scan_++, now, {dry_run}};
+  }
+  if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
+  Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
+  if (member.drains()) {
+    // The count follows the copies before it, and the other nodes' joins at a new master.
+    if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
+      return;
+    const bool any = std::ranges::any_of(
+        members_.table(), [](const auto& row) { return row.second->is_destination(); });
+    if (!any && copies.drain.since_join && !settled) return;
+    copies.drain.progress.stage =
+        any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;
+    pass = any ? Pass::kDrainCount : Pass::kNone;
+  } else if (!settled) {
+    return;
+  }
+  if (pass == Pass::kRepair) copies.queue.blocks.clear();  // It finds them again, in their order.
+  copies.scan = {pass, next_scan_++, now};
+  copies.scan_due = kNever;
+  copies.repair_due = false;
+}
+
+// Older blocks would be the first to go on every other node. Without another node, none is too old.
+Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
+  Nanos oldest = -1;
+  for (const auto& [number, member] : members_.table()) {
+    const NodeLoad& load = member->state.load;
+    if (member.get() != &without && member->is_destination())
+      oldest = std::max({oldest, load.free_bytes > 0 ? kNever : load.eviction_age, load.ssd_age});
+  }
+  return oldest < 0 ? kNever : oldest;
+}
+
+void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
+                                wire::CopyInstructions* plan) {
+  MemberCopies& copies = member.copies;
+  const Pass pass = copies.scan.pass;
+  wire::DryRun& count = copies.scan.count;
+  const Nanos oldest = pass == Pass::kDryRun ? oldest_age_kept(member) : kNever;
+  const std::vector<Replicas> all = replicas_of(delta.offers, &wire::Offer::key);
+  for (size_t i = 0; i < all.size(); ++i) {
+    const wire::Offer& offer = delta.offers[i];
+    const UnderReplicatedBlock block{
+        offer.key, offer.bytes, now - offer.age, offer.replicas,
+        member.drains() ? wire::CopyReason::kDrain : wire::CopyReason::kRepair};
+    const bool is_new = block.used_at >= copies.drain.covered_until;
+    if (pass != Pass::kDrainCount && pass != Pass::kDryRun) {
+      if (count_under_replicated(member, block, all[i]) && is_new && pass != Pass::kRecount)
+        copies.queue.blocks.push_back(block);
+      continue;
+    }
+    // Only a node that answers has surely taken a block over.
+    const auto elsewhere = std::ranges::count_if(all[i].holders, [&](const Member* holder) {
+      return holder != &member && !holder->node.suspect && !holder->drains();
+    });
+    if (pass == Pass::kDrainCount) plan->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
+    if (!all[i].has(member)) continue;  // It has gone since the node has listed it.
+    const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
+    ++count.blocks;
+    if (others >= offer.replicas) continue;
+    ++(others == 0 ? count.only_here : count.under_replicated_blocks);
+    count.only_here_bytes += others == 0 ? offer.bytes : 0;
+    count.young +=
+        is_new && offer.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
+  }
+}
+
+void CopyScheduler::end_scan(Member& member, Nanos now) {
+  MemberCopies& copies = member.copies;
+  const Pass pass = std::exchange(copies.scan.pass, Pass::kNone);
+  if (pass == Pass::kDryRun) copies.dry_run = copies.scan.count;
+  if (pass == Pass::kDrainCount) end_drain_count(member, now);
+  if (pass != Pass::kDrainCopy) return;
+  copies.drain.covered_until = copies.scan.began;
+  copies.scan_due = 0;
+}
+
+void CopyScheduler::end_drain_count(Member& member, Nanos now) {
+  MemberCopies& copies = member.copies;
+  MemberCopies::Drain& drain = copies.drain;
+  const wire::DryRun count = copies.scan.count;
+  drain.progress.left = count.only_here + count.under_replicated_blocks;
+  drain.progress.only_here = count.only_here;
+  if (count.young > 0 && (drain.rounds == 0 || (drain.copied && drain.rounds < kDrainRoundsMax))) {
+    ++drain.rounds;
+    drain.copied = false;
+    copies.scan = {Pass::kDrainCopy, next_scan_++, now};
+    return;
+  }
+  if (copies.scan_due <= now) return;  // The members have changed during the count.
+  const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
+  drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
+  drain.rounds = 0;
+  if (!failed) return;
+  drain.covered_until = MemberCopies::Drain().covered_until;
+  copies.scan_due = now + std::max(copies.queue.backoff, timing.rescan_min);
+}
+
+}  // namespace kvstore

@@ -1,0 +1,51 @@
+// A node's side of a survey: its blocks, youngest first, offered to the master a batch at a time.
+// Threads: one at a time. No clock in here: `now` is an argument.
+#pragma once
+
+#include <cstdint>
+#include <utility>
+#include <vector>
+
+#include "wire/wire_copies.h"
+
+namespace kvstore {
+
+class ReplicaScan {
+ public:
+  ReplicaScan() = default;
+  ReplicaScan(uint64_t number, std::vector<wire::Offer> offers, Nanos now)
+      : number_(number), offers_(std::move(offers)), began_(now) {}
+
+  uint64_t number() const { return number_; }
+
+  // Adds the next batch to a report, if the master wants one of this survey.
+  void offer(const wire::CopyInstructions& plan, Nanos now, wire::CopyDelta* delta) {
+    if (number_ == 0 || plan.scan != number_ || !plan.wants_offers) return;
+    delta->scan = number_;
+    last_ = next_;
+    for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
+                             (plan.counts || bytes < kBatchBytes);) {
+      wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
+      if (next.age > 0) next.age += now - began_;  // A pinned block has no age.
+      bytes += next.bytes;
+    }
+    delta->scan_ends = next_ == offers_.size();
+  }
+  // Returns those keys of the last batch whose flag is set.
+  std::vector<BlockKey> pick_offered(std::span<const uint8_t> flags) const {
+    std::vector<BlockKey> keys;
+    for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {
+      if (flags[i] != 0) keys.push_back(offers_[last_ + i].key);
+    }
+    return keys;
+  }
+
+ private:
+  static constexpr uint64_t kBatchBytes = uint64_t{32} << 20;
+  uint64_t number_ = 0;
+  std::vector<wire::Offer> offers_;
+  Nanos began_ = 0;
+  size_t last_ = 0, next_ = 0;  // where the last batch began, and the next one does
+};
+
+}  // namespace kvstore

@@ -1,0 +1,262 @@
+#include "node/warm_restart.h"
+
+#include <thread>
+
+#include "values/system.h"
+
+namespace kvstore {
+namespace {
+
+constexpr size_t kSettledAtOnce = 1024;  // by each thread. A removal waits for no more.
+
+}  // namespace
+
+std::unique_ptr<Manifest> WarmRestart::claim(const Descriptor& data, const Descriptor& manifest,
+                                             const NodeOptions& options, std::string* why) {
+  auto claimed = Manifest::claim(manifest, why);
+  if (claimed == nullptr) return nullptr;
+  const ManifestHead& head = claimed->head();
+  if (head.data_inode != inode_of(data.fd())) {
+    *why = "its manifest is another pool's";
+  } else if (head.dram_bytes != options.dram_bytes) {
+    *why = "it has " + mib_text(head.dram_bytes) + ", not " + mib_text(options.dram_bytes);
+  } else if ((head.in_cluster != 0) != options.in_cluster) {
+    *why = options.in_cluster ? "its node was in no cluster" : "its node was in a cluster";
+  } else if (const Nanos now = monotonic_now(); now < head.written || now > head.expires) {
+    *why = "its deadline has passed";
+  } else {
+    return claimed;
+  }
+  return nullptr;
+}
+
+void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
+  const std::lock_guard lock(mutex_);
+  manifest_ = std::move(manifest);
+  const ManifestHead& head = manifest_->head();
+  blocks_.clock.skip_to(head.next_batch);
+  Manifest::Cursor cursor = manifest_->records();
+  for (ManifestNamespace space; namespaces_.size() < head.num_namespaces && cursor.next(&space);)
+    namespaces_.emplace_back(blocks_.namespaces.open(space.digest), space);
+  std::unordered_map<uint64_t, SlotId> held_at;
+  ManifestHold hold;
+  for (uint32_t i = 0; i < head.num_holds && cursor.next(&hold); ++i) {
+    const auto slot = pool_.adopt(hold.place);
+    require(slot.has_value(), "the holds of a manifest lie apart, and within its pool");
+    held_at[hold.place.extents.front().offset] = *slot;
+    holds_[*slot] = {hold.place.length, hold.locks};
+  }
+  if (!holds_.empty()) segment_.tail().num_needs.fetch_add(1);
+  next_block_ = cursor;
+  for (ManifestBlock block; cursor.next(&block);) {
+    const auto held = block.place.extents.empty()
+                          ? held_at.end()
+                          : held_at.find(block.place.extents.front().offset);
+    slots_.push_back(held != held_at.end() ? held->second
+                                           : pool_.adopt(block.place).value_or(kNoSlot));
+    if ((block.flags & ManifestBlock::kKept) == 0 || block.name_space >= namespaces_.size())
+      continue;
+    if (const Namespace* const space = namespaces_[block.name_space].first)
+      pinned_.insert(blocks_.stripes.name(block.key, *space).fingerprint());
+  }
+  pending_.store(true);
+}
+
+void WarmRestart::restore_namespaces() {
+  const std::lock_guard lock(mutex_);
+  for (const auto& [space, known] : namespaces_) {
+    if (space == nullptr) continue;
+    blocks_.table.clear(*space, known.version);
+    blocks_.quotas.bind(*space, known.label);
+  }
+}
+
+bool WarmRestart::note_removal(const BlockKey& key, const Namespace& space) {
+  if (!pending()) return false;
+  const uint64_t fingerprint = blocks_.stripes.name(key, space).fingerprint();
+  const std::lock_guard lock(mutex_);
+  return removed_.insert(fingerprint).second && pinned_.contains(fingerprint);
+}
+
+void WarmRestart::note_removal_of_all(const Namespace& space) {
+  const std::lock_guard lock(mutex_);
+  for (auto& [own, known] : namespaces_) own = own == &space ? nullptr : own;
+}
+
+bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size,
+                             EntryRef* lease) {
+  if (block.name_space >= namespaces_.size()) return false;
+  const auto& [space, known] = namespaces_[block.name_space];
+  if (space == nullptr ||
+      (!removed_.empty() &&
+       removed_.contains(blocks_.stripes.name(block.key, *space).fingerprint())))
+    return false;
+  return blocks_.table.restore_kept({.key = block.key,
+                                     .space = space,
+                                     .version = known.version,
+                                     .slot = slot,
+                                     .length = block.place.length,
+                                     .stamp = block.stamp,
+                                     .parts = std::move(block.parts),
+                                     .text = std::move(block.text),
+                                     .part_size = part_size,
+                                     .replicas = block.replicas,
+                                     .hot = (block.flags & ManifestBlock::kHotCopy) != 0,
+                                     .reused = (block.flags & ManifestBlock::kReused) != 0},
+                                    lease);
+}
+
+// A stripe's blocks stay in one lane, so that its policy gets them in the order of their age.
+bool WarmRestart::deal(std::span<Lane> lanes) {
+  for (Lane& lane : lanes) lane.clear();
+  const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
+  if (num_settled_ == end) return false;
+  for (ManifestBlock block; num_settled_ < end; ++num_settled_) {
+    const Manifest::Cursor at = *next_block_;
+    next_block_->next(&block);
+    if (slots_[num_settled_] == kNoSlot) continue;
+    const uint32_t stripe = Stripes::number_of(blocks_.stripes.hash(block.key));
+    lanes[stripe % lanes.size()].emplace_back(at, slots_[num_settled_]);
+  }
+  return true;
+}
+
+void WarmRestart::settle_lane(const Lane& lane, bool commits) {
+  ManifestBlock block;
+  uint64_t part_bytes = 0;  // of the last block; finding its id takes a lock
+  std::optional<PartSizeId> part_size;
+  for (auto [cursor, slot] : lane) {
+    const auto held = holds_.find(slot);
+    bool kept = false;
+    try {
+      if (commits && cursor.next(&block)) {
+        if (std::exchange(part_bytes, block.part_bytes) != block.part_bytes || !part_size)
+          part_size = blocks_.namespaces.part_size(part_bytes);
+        EntryRef* const lease = held == holds_.end() ? nullptr : &held->second.lease;
+        kept = part_size && commit_one(block, slot, *part_size, lease);
+      }
+      if (kept && (block.flags & ManifestBlock::kKept) != 0)
+        blocks_.table.keep(block.key, *namespaces_[block.name_space].first, true, true);
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it, or its pin, is lost.
+    }
+    if (!kept && held == holds_.end()) pool_.free(slot);
+  }
+}
+
+uint64_t WarmRestart::settle(bool commits) {
+  std::vector<Lane> lanes(copier_.threads());
+  for (Lane& lane : lanes) lane.reserve(kSettledAtOnce * lanes.size());
+  std::unique_lock lock(mutex_);
+  while (pending() && deal(lanes)) {
+    copier_.run(lanes.size(), !commits, [&](size_t i) { settle_lane(lanes[i], commits); });
+    lock.unlock();
+    std::this_thread::yield();
+    lock.lock();
+  }
+  pending_.store(false);
+  manifest_.reset();
+  namespaces_ = {};
+  removed_ = {};
+  pinned_ = {};
+  slots_ = std::vector<SlotId>();
+  return std::exchange(num_settled_, 0);
+}
+
+bool WarmRestart::free_holds() {
+  const std::lock_guard lock(mutex_);
+  if (pending() || holds_.empty()) return !holds_.empty();
+  std::unordered_map<uint64_t, bool> locked;
+  const auto is_gone = [&](uint64_t number) {
+    const auto [at, is_new] = locked.try_emplace(number);
+    if (is_new) at->second = is_locked(segment_.data_fd(), number);
+    return !at->second;
+  };
+  for (auto at = holds_.begin(); at != holds_.end();) {
+    auto& [slot, hold] = *at;
+    std::erase_if(hold.locks, is_gone);
+    if (!hold.locks.empty()) {
+      ++at;
+      continue;
+    }
+    hold.lease == kNoEntry ? pool_.free(slot) : blocks_.table.release(hold.lease);
+    at = holds_.erase(at);
+  }
+  if (holds_.empty()) segment_.tail().num_needs.fetch_sub(1);
+  return !holds_.empty();
+}
+
+uint64_t WarmRestart::held_bytes() const {
+  const std::lock_guard lock(mutex_);
+  uint64_t bytes = 0;
+  for (const auto& [slot, hold] : holds_) bytes += hold.length;
+  return bytes;
+}
+
+std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
+  const std::lock_guard lock(mutex_);
+  const auto leases = static_cast<uint64_t>(std::ranges::count_if(
+      holds_, [](const auto& held) { return held.second.lease != kNoEntry; }));
+  const auto waiting = static_cast<uint64_t>(std::ranges::count_if(
+      std::span(slots_).subspan(num_settled_),
+      [&](SlotId slot) { return slot != kNoSlot && !holds_.contains(slot); }));
+  return {holds_.size() - leases + waiting, leases};
+}
+
+Descriptor WarmRestart::write_manifest(ManifestHead head,
+                                       std::span<const std::shared_ptr<Session>> sessions,
+                                       std::string* error) {
+  commit();  // The next process waits for a master in its turn.
+  const std::lock_guard lock(mutex_);
+  std::unordered_map<SlotId, Hold> holds = holds_;
+  for (const auto& session : sessions) {
+    if (session->mapping_lock == 0) continue;
+    for (const auto& [slot, length] : session->slots()) {
+      holds[slot].length = length;
+      holds[slot].locks.push_back(session->mapping_lock);
+    }
+  }
+  std::vector<std::pair<Stamp, EntryRef>> by_age;
+  blocks_.stripes.for_each([&](const LockedStripe& stripe) {
+    stripe->for_each_live([&](uint32_t id, const Entry&) {
+      by_age.emplace_back(blocks_.order.stamp_of(stripe, id), stripe->ref(id));
+    });
+  });
+  std::ranges::sort(by_age);
+  const std::vector<const Namespace*> spaces = blocks_.namespaces.all();
+  head.data_inode = inode_of(segment_.data_fd());
+  head.next_batch = blocks_.clock.current();
+  head.in_cluster = blocks_.clock.timed() ? 1 : 0;
+  head.populated_frames = static_cast<uint32_t>(pool_.capacity_bytes() / kFrameBytes);
+  head.num_namespaces = static_cast<uint32_t>(spaces.size());
+  head.num_holds = static_cast<uint32_t>(holds.size());
+  ManifestWriter writer(head);
+  for (const Namespace* const space : spaces) {
+    ManifestNamespace record{space->digest, space->version.load(), label_of(*space)};
+    writer.add(record);
+  }
+  for (auto& [slot, hold] : holds) {
+    ManifestHold record{pool_.place_of(slot, hold.length), std::move(hold.locks)};
+    writer.add(record);
+  }
+  for (const auto& [stamp, ref] : by_age) {
+    const auto [stripe, id] = blocks_.stripes.lock_entry(ref);
+    const Entry& entry = stripe->entry(id);
+    if (!entry.live() || entry.version != spaces[entry.name_space()]->version.load()) continue;
+    const int flags = (entry.has(Entry::kKept) ? ManifestBlock::kKept : 0) |
+                      (entry.has(Entry::kHotCopy) ? ManifestBlock::kHotCopy : 0) |
+                      (entry.has(Entry::kUsedAgain) ? ManifestBlock::kReused : 0);
+    ManifestBlock record{pool_.place_of(entry.slot, stripe->header(id).length),
+                         entry.key,
+                         entry.name_space(),
+                         blocks_.namespaces.part_bytes(entry.part_size()),
+                         stamp,
+                         stripe->replicas[id],
+                         static_cast<uint8_t>(flags),
+                         Checksums(entry.parts()),
+                         stripe->text(id)};
+    writer.add(record);
+  }
+  return writer.finish(error);
+}
+
+}  // namespace kvstore
