@@ -14,6 +14,8 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+from same_tokens import code_of
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # C++'s folders from the bottom up. A file includes its own folder's headers or those of a lower
@@ -321,3 +323,14 @@ def test_status_mirrors_the_core():
     codes = re.findall(r"^  k(\w+) = (\d+),", header, re.MULTILINE)
     core = {re.sub(r"(?<!^)(?=[A-Z])", "_", code).upper(): int(value) for code, value in codes}
     assert core == {status.name: status.value for status in kvstore.Status}
+
+
+def test_the_check_of_comment_changes_sees_code_and_strings():
+    cpp, python = (
+        'f(1\'000, "a//b");  // One.\n',
+        'def f():\n    """One."""\n    return "a//b"  # One.\n',
+    )
+    for name, source in (("a.cc", cpp), ("a.py", python)):
+        assert code_of(name, source) == code_of(name, source.replace("One", "It's two"))
+        assert code_of(name, source) != code_of(name, source.replace("//b", "//c"))
+        assert code_of(name, source) != code_of(name, source.replace("f(", "g("))
