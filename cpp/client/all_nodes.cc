@@ -116,9 +116,9 @@ uint32_t AllNodes::clear() {
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
           io == Io::kRefused ? master.last_error() : "the master does not answer";
-      if (monotonic_now() + timing.next_master >= wait.deadline || !master.fail_over())
+      if (monotonic_now() + timing.cluster.next_master >= wait.deadline || !master.fail_over())
         throw_unavailable("nothing was cleared: " + why);
-      pause_for(timing.next_master);
+      pause_for(timing.cluster.next_master);
     }
     run(Removal::Kind::kClear, {}, "its blocks were not cleared; it clears them when it is back",
         [&](NodeClient& client) -> Answer {
@@ -172,7 +172,7 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
       case Removal::Step::kPause:
         if (check_deadline(master.default_wait()) != Io::kDone)
           throw_unavailable(std::string("the call was cancelled; ") + consequence);
-        pause_for(timing.cluster_retry);
+        pause_for(timing.cluster.cluster_retry);
         removal.on_paused();
         break;
       case Removal::Step::kDone:
@@ -195,7 +195,7 @@ std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nano
     std::shared_ptr<NodeClient> client;
     while (!(client = map_.client_of(member)) && !ClusterMap::is_dead(member) && waits &&
            monotonic_now() < until)
-      pause_for(timing.cluster_retry);
+      pause_for(timing.cluster.cluster_retry);
     const auto is_other = [&] { return client && client->session().epoch() != member.node.epoch; };
     try {
       if (client != nullptr && !is_other()) answers[i] = call(*client);
@@ -221,7 +221,7 @@ std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nano
 
 wire::Located AllNodes::settled_list(KeySpan keys) {
   NodeSession& master = map_.master();
-  for (const Deadline wait = master.default_wait();; pause_for(timing.cluster_retry)) {
+  for (const Deadline wait = master.default_wait();; pause_for(timing.cluster.cluster_retry)) {
     auto located = map_.fetch_membership(keys, wait);
     if (located && (located->settled || (located->durable && located->complete_in == 0)))
       return std::move(*located);

@@ -189,7 +189,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
     }
     if (coming == 0 || answer.ordered == 0 || !limits.waits || early_end(limits) != Status::kOk)
       return there;
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
   }
 }
 

@@ -170,7 +170,7 @@ std::vector<ClusterMap::Run> ClusterMap::runs_of(const wire::Located& located, s
       if (at >= on_disk) next.on_disk.push_back(member);
     }
     if (next.holders.empty() && !held.nodes.empty())
-      cut_off_until_.store(monotonic_now() + timing.location_ttl);
+      cut_off_until_.store(monotonic_now() + timing.cluster.location_ttl);
     if (run && next.holders.empty()) break;
     if (next.blocks > 0) runs.push_back(std::move(next));
   }
@@ -196,8 +196,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 }
 
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
-  const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond, timing.load_ttl_min,
-                                    timing.load_ttl_max / 2);
+  const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
+                                    timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
   // A master before wire 4 tells the disks' ids only with all nodes.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
@@ -218,7 +218,7 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
-    stays_until_.store(monotonic_now() + timing.master_stay);
+    stays_until_.store(monotonic_now() + timing.cluster.master_stay);
     master_->fail_over();
   }
   return located;
@@ -312,7 +312,7 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
 
 // While the master is away, what is remembered is the best that there is.
 void ClusterMap::expire() {
-  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.location_ttl);
+  const auto generation = static_cast<uint64_t>(monotonic_now() / timing.cluster.location_ttl);
   if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
     generation_.store(generation, std::memory_order_relaxed);
 }

@@ -85,7 +85,7 @@ Deadline ClusterMap::wait_of(const CallLimits& limits) const {
 
 bool ClusterMap::await_known(const Deadline& wait) {
   while (!known() && ask_master({}, wait) && !known() && check_deadline(wait) == Io::kDone)
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
   return known();
 }
 
@@ -137,7 +137,7 @@ void ClusterMap::await_any(std::span<const MemberPtr> members, const Deadline& w
   const auto late = [](const MemberPtr& one) { return is_late(*one); };
   while (std::ranges::none_of(members, answers) && std::ranges::any_of(members, late) &&
          check_deadline(wait) == Io::kDone)
-    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster_retry));
+    std::this_thread::sleep_for(std::chrono::nanoseconds(timing.cluster.cluster_retry));
 }
 
 void ClusterMap::fetch_in_background() {
@@ -160,11 +160,11 @@ void ClusterMap::refresh_loads(const Deadline& wait, uint64_t bytes) {
   const Nanos now = monotonic_now();
   const bool lacks_room = bytes > 0 && now >= no_room_until_.load() && !any_has_room(bytes);
   if (master_->wire_version() < 2 ||
-      (!lacks_room && now - loads_at_.load() <= timing.load_ttl_max) || !master_->answers())
+      (!lacks_room && now - loads_at_.load() <= timing.cluster.load_ttl_max) || !master_->answers())
     return;
   loads_at_.store(0);
   refresh(wait);
-  if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + timing.no_room_pause);
+  if (lacks_room && !any_has_room(bytes)) no_room_until_.store(now + timing.cluster.no_room_pause);
 }
 
 ClusterMap::Members ClusterMap::members() const {
@@ -222,7 +222,7 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
       unheard_.push_back(member);
     }
     if (std::exchange(master_epoch_, master) != master)
-      doubt_ends_ = monotonic_now() + timing.master_doubt;
+      doubt_ends_ = monotonic_now() + timing.cluster.master_doubt;
     members_.swap(fresh);
     member_records_ = located.member_records;
     any_forgotten_ = located.any_forgotten;
@@ -302,7 +302,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
 void ClusterMap::report_unreachable(Member& member) {
   const Nanos now = monotonic_now();
   if (now < member.complains_at || member.suspect.load()) return;
-  member.complains_at = now + timing.complaint_pause;
+  member.complains_at = now + timing.master.complaint_pause;
   wire::ClientCounters client_counters;
   client_counters.complaints.unreachable = {member.node.epoch};
   master_->queue_counters(std::move(client_counters), false);

@@ -178,7 +178,9 @@ class ClusterMap {
   std::vector<Run> runs_of(const wire::Located& located, size_t left, bool run, Nanos until,
                            const Members& unheard);
   void fetch(const Deadline& wait) { ask_master({}, wait); }
-  Nanos least_turn() const { return std::min(master_->options().locate / 2, timing.master_turn); }
+  Nanos least_turn() const {
+    return std::min(master_->options().locate / 2, timing.cluster.master_turn);
+  }
   std::optional<Deadline> turn_within(const Deadline& wait) const;
   struct Answer {
     std::vector<Run> runs;

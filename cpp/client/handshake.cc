@@ -31,7 +31,7 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const Nanos now = monotonic_now();
     const auto shares = static_cast<Nanos>(masters ? left : 2);
     if (left > 1)
-      share.deadline = now + std::min(timing.next_address, (wait.deadline - now) / shares);
+      share.deadline = now + std::min(timing.session.next_address, (wait.deadline - now) / shares);
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {

@@ -37,7 +37,8 @@ class Health {
   // With `backs_off` the next handshake waits.
   void on_failed_handshake(const Failure& failure, bool backs_off, Nanos now) {
     constexpr unsigned kDoublings = 7;  // up to 1.28 s
-    if (backs_off) next_try_ = now + (timing.first_backoff << std::min(failures_++, kDoublings));
+    if (backs_off)
+      next_try_ = now + (timing.session.first_backoff << std::min(failures_++, kDoublings));
     cause_ = failure.nobody_listens        ? Cause::kNobodyListens
              : failure.io == Io::kRefused  ? Cause::kRefused
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
@@ -50,7 +51,7 @@ class Health {
     if (is_silent()) return false;
     silent_since_ = since;
     probed_ = false;
-    circuit_opens_at_ = std::max(since + timeout_, now + timing.silence);
+    circuit_opens_at_ = std::max(since + timeout_, now + timing.session.silence);
     error_ = server_ + ": no answer in time; nothing is asked until it answers";
     return true;
   }

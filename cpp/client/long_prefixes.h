@@ -73,7 +73,7 @@ class LongPrefixes {
 
   // Its holders are looked for again soon, but not by every put.
   static void doubt(LongPrefix& prefix) {
-    prefix.expires = std::min(prefix.expires, monotonic_now() + timing.location_ttl);
+    prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
 
   using Parts = std::map<MemberPtr, std::vector<size_t>>;
@@ -137,7 +137,7 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
 // The holder of the head's last block often has it all, which spares the master a look at each key.
 template <class Map>
 auto LongPrefixes<Map>::name(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
-  LongPrefix registered{{}, monotonic_now() + timing.chain_ttl};
+  LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
   std::vector<size_t> left = depths_of(prefix);
   MemberPtr likely;
   if (map_.master().options().replicas == 1) {

@@ -17,7 +17,8 @@ void MaintenanceThread::add(const void* session, std::function<State()> round) {
   const std::lock_guard lock(mutex_);
   if (threads_.size() < std::min(entries_.size() + 1, kThreadsMax))
     threads_.emplace_back([this] { work(); });
-  entries_.push_back({session, std::move(round), monotonic_now() + timing.maintenance_busy});
+  entries_.push_back(
+      {session, std::move(round), monotonic_now() + timing.session.maintenance_busy});
   changed_.notify_all();
 }
 
@@ -58,7 +59,8 @@ void MaintenanceThread::work() {
     num_silent_running_ -= next->silent ? 1 : 0;
     next->running = false;
     next->silent = state == State::kSilent;
-    const Nanos pause = state == State::kIdle ? timing.maintenance_idle : timing.maintenance_busy;
+    const Nanos pause =
+        state == State::kIdle ? timing.session.maintenance_idle : timing.session.maintenance_busy;
     next->due = std::min(next->due, monotonic_now() + pause);
     changed_.notify_all();
   }

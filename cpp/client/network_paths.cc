@@ -28,7 +28,7 @@ size_t num_nics(const std::vector<NicChoice>& choices) {
 
 NetworkPaths::NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home)
     : node_(std::move(node)),
-      choose_at_(monotonic_now() + timing.nic_choice),
+      choose_at_(monotonic_now() + timing.network.nic_choice),
       home_(std::move(home)) {
   const std::string peer = control.peer(), own_nic = control.own_nic();
   const bool has_one = control.welcome().paths.empty();
@@ -83,7 +83,7 @@ void NetworkPaths::adopt(std::vector<NicChoice> choices) {
 
 void NetworkPaths::choose_again() {
   if (monotonic_now() < choose_at_) return;
-  choose_at_ = monotonic_now() + timing.nic_choice;
+  choose_at_ = monotonic_now() + timing.network.nic_choice;
   std::unique_lock lock(mutex_);
   const auto serves = [](const NetworkPath& path) { return path.up || path.is_spare; };
   if (num_nics(choices_) == choices_.size() && home_.nics.empty() &&
@@ -175,7 +175,8 @@ std::vector<size_t> NetworkPaths::nearest() const {
 }
 
 double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
-  const bool fresh = monotonic_now() - path.measured_at[index_of(flow)] < timing.path_rate_ttl;
+  const bool fresh =
+      monotonic_now() - path.measured_at[index_of(flow)] < timing.network.path_rate_ttl;
   return fresh ? path.rate[index_of(flow)] : 0;
 }
 
@@ -284,11 +285,11 @@ bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   }
   NetworkPath& one = paths_[path];
   const Nanos now = monotonic_now();
-  if (one.up && now - one.up_since > timing.path_healed) one.rests = 0;
+  if (one.up && now - one.up_since > timing.network.path_healed) one.rests = 0;
   one.failures += one.up ? 1 : 0;
   one.up = false;
   one.probe_at = one.rests == 0 ? now
-                                : now + (timing.path_rest << std::min(
+                                : now + (timing.network.path_rest << std::min(
                                              one.rests - 1, (permanent ? 2 : 1) * kRestDoublings));
   if (++one.rests < (rdma_ && !one.nic.empty() ? 1U : 2U) || std::exchange(one.warned, true))
     return true;

@@ -48,7 +48,7 @@ std::vector<Pairing> pairings_for(size_t address, const std::string& ip,
 
 std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Home& home) {
   const std::vector<LocalAddress> locals = local_addresses();
-  const Deadline wait{monotonic_now() + timing.stall_max};
+  const Deadline wait{monotonic_now() + timing.network.stall_max};
   Routes routes;
   std::vector<Pairing> left;
   std::map<std::string, size_t> num_usual, num_chosen;

@@ -78,12 +78,13 @@ Nanos NodeClient::match_timeout() const {
 
 // Bounds a request that walks through the node's whole table.
 Nanos NodeClient::scan_timeout() const {
-  return std::max(timing.scan, session_->options().timeout);
+  return std::max(timing.call.scan, session_->options().timeout);
 }
 
 Deadline NodeClient::copy_wait(const CallLimits& limits) const {
   if (limits.deadline != kNever) return {limits.for_chunk().deadline, limits.cancelled};
-  return {monotonic_now() + std::max(timing.copy, session_->options().timeout), limits.cancelled};
+  return {monotonic_now() + std::max(timing.call.copy, session_->options().timeout),
+          limits.cancelled};
 }
 
 Deadline NodeClient::reply_wait(const CallLimits& limits) const {
@@ -277,14 +278,14 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
   auto& grants = static_cast<RemoteGrants&>(batch);
   const Nanos began = monotonic_now();
   while (limits.waits && grants.lacks_room() && early_end(limits) == Status::kOk) {
-    wire::ReserveMore message{grants.id, chain, timing.room_slice,
+    wire::ReserveMore message{grants.id, chain, timing.call.room_slice,
                               disk_is_late(began, limits.deadline)};
     if (limits.deadline != kNever)
-      message.wait_ns = std::min(timing.room_slice, limits.deadline - monotonic_now());
+      message.wait_ns = std::min(timing.call.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;
     // The node answers after the slice at the latest; the round trip takes a little longer.
-    Nanos until = monotonic_now() + timing.room_slice + session_->options().timeout;
-    if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.room_slice);
+    Nanos until = monotonic_now() + timing.call.room_slice + session_->options().timeout;
+    if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.call.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
     const bool more = granted.more;
     if (!take_granted(grants, io, std::move(granted)) || !more) return;
@@ -320,7 +321,7 @@ PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants,
   Deadline wait = end == 0 ? session_->cleanup_wait() : session_->default_wait();
   const Nanos deadline = limits.for_chunk().deadline;
   if (deadline < wait.deadline) {
-    wait.deadline = std::max(deadline, monotonic_now()) + timing.late_commit;
+    wait.deadline = std::max(deadline, monotonic_now()) + timing.call.late_commit;
   } else if (end > 0 &&
              deadline != kNever) {  // The caller allows more than usual, and may cancel that.
     wait = reply_wait(limits);
@@ -723,10 +724,11 @@ std::string NodeClient::audit() {
 bool NodeClient::settle(Nanos deadline) {
   while (true) {
     const Nanos left = deadline - monotonic_now();
-    if (request<wire::Settled>(wire::Settle{std::clamp<Nanos>(left, 0, timing.room_slice)}, true)
+    if (request<wire::Settled>(wire::Settle{std::clamp<Nanos>(left, 0, timing.call.room_slice)},
+                               true)
             .settled)
       return true;
-    if (left <= timing.room_slice) return false;
+    if (left <= timing.call.room_slice) return false;
   }
 }
 

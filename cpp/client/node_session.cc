@@ -82,7 +82,7 @@ void NodeSession::end() {
     health_.on_answer();  // The keeper, which would have probed the node, is gone.
     if (control_ != nullptr) {
       lock.unlock();
-      const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.goodbye)};
+      const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.session.goodbye)};
       if (send_pending_releases(wait)) send_counters(wait);
       lock.lock();
     }
@@ -442,7 +442,7 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
-      (stalled || (since != 0 && monotonic_now() - since >= 2 * timing.silence))) {
+      (stalled || (since != 0 && monotonic_now() - since >= 2 * timing.session.silence))) {
     connection.paths->fail(connection.link->path(), stalled ? "it has stalled" : "no answer");
     wake_maintenance();
   }
@@ -470,7 +470,8 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   }
   if (!silent()) {
     // A view may end in any Python thread at any time, so this must not wait long.
-    Exchange exchange(*this, {monotonic_now() + std::min(options_.timeout, timing.goodbye)});
+    Exchange exchange(*this,
+                      {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
   }
   owe_release(lease, incarnation);
@@ -528,7 +529,8 @@ MaintenanceThread::State NodeSession::upkeep() {
     paths_.probe_rdma();
     const bool paid = send_pending_releases(default_wait());
     // A long timeout must not keep this thread from leaving a master that has frozen.
-    if (paid) send_counters(default_wait(std::min(options_.timeout, timing.maintenance_idle)));
+    if (paid)
+      send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (paid && populate() && !silent()) return MaintenanceThread::State::kIdle;
   }
   return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
@@ -541,7 +543,8 @@ void NodeSession::unmap_retired() {
   std::unique_lock lock(mutex_);
   if (current_.mapping != nullptr && current_.mapping->node_ended()) retire_mapping();
   const auto used = [](const auto& mapping) { return mapping.use_count() > 1; };
-  while (std::ranges::any_of(retired_, used) && monotonic_now() < retired_at_ + timing.unmap_wait)
+  while (std::ranges::any_of(retired_, used) &&
+         monotonic_now() < retired_at_ + timing.session.unmap_wait)
     changed_.wait_for(lock, std::chrono::milliseconds(1));
   const auto first = std::partition(retired_.begin(), retired_.end(), used);
   unused.assign(std::move_iterator(first), std::move_iterator(retired_.end()));

@@ -73,8 +73,8 @@ class NodeSession {
   }
   // Bounds a step of the keeper, which may have to make the first handshake.
   Deadline maintenance_wait() const {
-    return default_wait(
-        std::max(options_.timeout, handshake_done() ? timing.reconnect : timing.connect));
+    return default_wait(std::max(
+        options_.timeout, handshake_done() ? timing.session.reconnect : timing.session.connect));
   }
   // Bounds a release or an abort: a node that is silent already is not waited for again.
   Deadline cleanup_wait() const;

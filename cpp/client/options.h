@@ -47,7 +47,9 @@ struct ClientOptions {
   bool masters_in_order = false;    // Otherwise a random one is tried first.
 
   // Without `wait`, the keeper goes on with a handshake that takes longer than a match.
-  Nanos connect_timeout() const { return wait ? std::max(timeout, timing.connect) : locate; }
+  Nanos connect_timeout() const {
+    return wait ? std::max(timeout, timing.session.connect) : locate;
+  }
 };
 
 }  // namespace kvstore

@@ -404,7 +404,7 @@ class TcpPath final : public DataPath {
     wire::Written written;
     const size_t end = limits.is_cancelled() ? 0 : grants.items.size();
     exchange.send(commit_message(grants, end, Status::kCancelled));
-    exchange.wait.deadline += timing.late_commit;
+    exchange.wait.deadline += timing.call.late_commit;
     exchange.receive(&written);
     exchange.moved(Flow::kOut, bytes);
     exchange.receive(done);
@@ -414,7 +414,7 @@ class TcpPath final : public DataPath {
                      const CallLimits& limits) {
     const Io io = exchange.finish();
     if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
-      const Deadline brief{monotonic_now() + timing.late_commit, limits.cancelled};
+      const Deadline brief{monotonic_now() + timing.call.late_commit, limits.cancelled};
       wire::Commit abort;
       abort.attempt = grants.id;
       committing = session_.ask(abort, &done, brief, false) != Io::kDone || !done.known;

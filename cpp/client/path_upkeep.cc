@@ -8,7 +8,8 @@
 namespace kvstore {
 
 Nanos stall_within(const Deadline& wait) {
-  return std::clamp((wait.deadline - monotonic_now()) / 8, timing.stall_min, timing.stall_max);
+  return std::clamp((wait.deadline - monotonic_now()) / 8, timing.network.stall_min,
+                    timing.network.stall_max);
 }
 
 // The node takes a path for sound once it hears its number, so a probe comes before that.
@@ -56,7 +57,7 @@ void PathUpkeep::probe() {
   const std::shared_ptr<NetworkPaths> paths = session_.current_.paths;
   if (paths == nullptr || control == nullptr || !control->idle_and_alive()) return;
   const size_t of_control = control->path();
-  const bool stalled = control->idle_and_stalled(timing.control_stall);
+  const bool stalled = control->idle_and_stalled(timing.network.control_stall);
   const Link::Wanted wanted = session_.data_connection();
   const uint64_t incarnation = session_.incarnation();
   lock.unlock();
@@ -64,7 +65,7 @@ void PathUpkeep::probe() {
   paths->choose_again();
   for (const size_t path : paths->due()) {
     Failure failure;
-    const Deadline wait = session_.default_wait(8 * timing.stall_max);
+    const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
     // The node has restarted or ended the session, which a dead control connection does not show.

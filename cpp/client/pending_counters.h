@@ -26,7 +26,7 @@ class PendingCounters {
     waiting_.complaints.add(client_counters.complaints);
     if (now < quiet_until_ && num_keys_ < kBatchKeys && client_counters.prompts.empty())
       return false;
-    quiet_until_ = now + timing.maintenance_busy;
+    quiet_until_ = now + timing.session.maintenance_busy;
     return true;
   }
   // Calls `send` if anything waits, after a send that is under way has ended. They wait on if it

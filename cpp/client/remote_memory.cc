@@ -103,7 +103,7 @@ void RemoteMemory::take_keys(wire::Reached* reached) {
 
 Io RemoteMemory::ask_for_keys(Link& node) {
   wire::Reached reached;
-  const Io io = node.ask(reach_, &reached, {monotonic_now() + timing.rdma_probe, &ending_});
+  const Io io = node.ask(reach_, &reached, {monotonic_now() + timing.network.rdma_probe, &ending_});
   if (io == Io::kDone && !reached.why.empty()) return Io::kRefused;
   if (io == Io::kDone) take_keys(&reached);
   return io;
@@ -115,7 +115,7 @@ Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
   if (!awaits_keys()) return Io::kDone;
   Failure failure{Io::kLost};
   const Nanos began = monotonic_now();
-  const auto link = Link::open(node, {began + timing.rdma_probe, &ending_}, &failure);
+  const auto link = Link::open(node, {began + timing.network.rdma_probe, &ending_}, &failure);
   if (link == nullptr) return failure.io;
   while (true) {
     if (const Io io = ask_for_keys(*link); io != Io::kDone || !awaits_keys()) return io;
@@ -192,7 +192,8 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
 Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, std::string* lanes,
                           std::string* error) {
   // Until a rail has worked once, the calls' timeout applies if it is longer.
-  const Nanos timeout = std::max(timing.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
+  const Nanos timeout =
+      std::max(timing.network.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
   const size_t theirs = pairs_[path].theirs.load();
   if (pieces_[theirs].keys.empty()) {
     lanes->clear();
@@ -304,9 +305,9 @@ std::vector<wire::Ping> RemoteMemory::take_updates() {
 
 Deadline RemoteMemory::one_try(Deadline call) {
   const Nanos now = monotonic_now();
-  call.deadline = std::min(
-      call.deadline,
-      now + std::clamp((call.deadline - now) / 4, timing.rdma_try_min, timing.rdma_try_max));
+  call.deadline = std::min(call.deadline,
+                           now + std::clamp((call.deadline - now) / 4, timing.network.rdma_try_min,
+                                            timing.network.rdma_try_max));
   return call;
 }
 

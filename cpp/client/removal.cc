@@ -12,7 +12,7 @@ void Removal::on_list(MemberList list, Nanos now) {
   blocking_.clear();
   if (list_.complete_in > 0) {  // That wait is the master's own, and so is not the call's time.
     if (!std::exchange(waited_for_members_, true))
-      deadline_ = later(now + std::min(list_.complete_in, timing.settling), timeout_);
+      deadline_ = later(now + std::min(list_.complete_in, timing.master.settling), timeout_);
     return retry("the master has just started, and waits for its nodes or for etcd", now);
   }
   targets_ = list_.nodes;

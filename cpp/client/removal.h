@@ -74,7 +74,7 @@ class Removal {
   void on_paused() {
     step_ = Step::kList;
     asks_master_ = true;
-  }  // after Timing::cluster_retry
+  }  // after timing.cluster.cluster_retry
 
   uint64_t applied_at() const { return applied_at_; }  // It is the sum of those nodes' epochs.
 

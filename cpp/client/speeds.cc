@@ -28,7 +28,7 @@ void Speed::begin(uint64_t bytes, Nanos now) {
   if (!slow() || avoided(now)) return;
   const std::lock_guard lock(mutex_);
   if (!slow() || size_of(bytes) < slow_size_) return;
-  pause_ = std::min(2 * pause_, timing.avoid_max);
+  pause_ = std::min(2 * pause_, timing.cluster.avoid_max);
   avoided_until_.store(now + pause_);
 }
 
@@ -50,7 +50,7 @@ bool Speed::end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now) {
   if (elsewhere == 0 || ++strikes_[size] < kStrikes) return false;
   const bool before = slow_.exchange(true);
   slow_size_ = before ? std::min(slow_size_, size) : size;
-  if (!before) pause_ = timing.avoid_min;
+  if (!before) pause_ = timing.cluster.avoid_min;
   if (!avoided(now)) avoided_until_.store(now + pause_);
   return !before;
 }

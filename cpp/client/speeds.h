@@ -22,7 +22,7 @@ class Speed {
   Nanos usual(uint64_t bytes) const;
 
   void begin(uint64_t bytes, Nanos now);  // While one call tries a slow node, the others avoid it.
-  static bool may_be_slow(Nanos took) { return took >= timing.slow_call; }
+  static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
   // `elsewhere` is what the other nodes usually take, or 0. It matters only if the call may be slow.
   // Returns whether slow() has changed.
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);

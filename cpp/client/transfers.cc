@@ -24,7 +24,7 @@ CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
   const Nanos now = monotonic_now(), timeout = limits.deadline - now;
   limits.traffic = &traffic_;
   if (kind == Kind::kSave && limits.waits)
-    limits.yield_until = now + std::min(timeout / 4, timing.save_yield);
+    limits.yield_until = now + std::min(timeout / 4, timing.call.save_yield);
   if (idle && limits.waits) limits.idle_timeout = timeout;
   return limits;
 }
@@ -67,7 +67,7 @@ std::shared_ptr<Transfer> Transfers::take_next(Queue& queue, Nanos* again) {
   const auto must_wait = [&](const std::shared_ptr<Transfer>& transfer) {
     if (transfer->chain.head == 0) return false;
     const auto leads = [&](const auto& other) {
-      const Nanos until = other->started + timing.save_order;
+      const Nanos until = other->started + timing.call.save_order;
       if (other->chain.end != transfer->chain.head || until <= now) return false;
       *again = std::min(*again, until);
       return true;

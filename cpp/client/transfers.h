@@ -57,7 +57,7 @@ class Transfers {
   static constexpr size_t kFinishedMax = 65536;
 
   // Each kind has its own queue and workers, so none waits behind another. A running save also
-  // pauses while there are loads, for a quarter of its timeout and at most timing.save_yield after it was
+  // pauses while there are loads, for a quarter of its timeout and at most timing.call.save_yield after it was
   // submitted; so loads cannot starve it. A save that somebody waits for is urgent: it goes to the
   // front of its queue, and no save pauses until it is done, since it may need that one's worker.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };

@@ -148,8 +148,8 @@ PlanTerms PlannedOrder::renew(const wire::EvictionPlan& plan, Nanos now) {
   if (const std::unique_lock no_put{ending_put_, std::try_to_lock})
     advance_grace(0, BatchClock::at(now));
   const auto before = [&](Nanos age) { return BatchClock::at(now, age) << kDepthBits; };
-  const Nanos oldest = later(timing.relay_delay, plan.oldest);
-  const PlanTerms terms{plan.is_active ? now + timing.plan_ttl : 0, before(plan.horizon),
+  const Nanos oldest = later(timing.member.relay_delay, plan.oldest);
+  const PlanTerms terms{plan.is_active ? now + timing.member.plan_ttl : 0, before(plan.horizon),
                         before(oldest)};
   overdue_before_[kUnclassified].store(terms.horizon, std::memory_order_relaxed);
   overdue_before_[kClassified].store(terms.retained_since, std::memory_order_relaxed);

@@ -25,7 +25,7 @@ wire::RecentHitStats counts_of(const HitStats::Space& space) {
 
 wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
   for (const auto& [time, then] : space.marks) {
-    if (now - time > timing.recent_period) continue;
+    if (now - time > timing.master.recent_period) continue;
     const wire::RecentHitStats all = counts_of(space);
     return {std::max<Nanos>(0, now - time),
             {all.prompt_tokens.engine - then.prompt_tokens.engine,
@@ -86,9 +86,9 @@ void HitStats::mark(Space& space, Nanos now) {
   const std::lock_guard lock(mutex_);
   if (now < space.next_mark.load()) return;
   std::erase_if(space.marks,
-                [&](const auto& old) { return now - old.first > timing.recent_period; });
+                [&](const auto& old) { return now - old.first > timing.master.recent_period; });
   space.marks.emplace_back(now, counts_of(space));
-  space.next_mark.store(now + timing.recent_period / kMarksInPeriod);
+  space.next_mark.store(now + timing.master.recent_period / kMarksInPeriod);
 }
 
 void HitStats::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {

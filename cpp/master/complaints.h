@@ -20,7 +20,7 @@ class ClientComplaints {
     note(&blocking_, said.blocking, now);
     if (said.failed_removals == 0) return;
     if (now >= failing_until_) failed_lately_ = 0;
-    failing_until_ = now + timing.complaint_ttl;
+    failing_until_ = now + timing.master.complaint_ttl;
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
@@ -31,7 +31,7 @@ class ClientComplaints {
   }
   wire::Complaints current(Nanos now) const {
     const std::lock_guard lock(mutex_);
-    return {lasting(unreachable_, timing.unreachable_after, now), lasting(blocking_, 0, now),
+    return {lasting(unreachable_, timing.master.unreachable_after, now), lasting(blocking_, 0, now),
             now < failing_until_ ? failed_lately_ : 0};
   }
   uint64_t failed_removals() const {  // since the start
@@ -42,7 +42,7 @@ class ClientComplaints {
  private:
   struct Period {
     Nanos first = 0, last = 0;
-    bool is_over(Nanos now) const { return now - last >= timing.complaint_ttl; }
+    bool is_over(Nanos now) const { return now - last >= timing.master.complaint_ttl; }
   };
   using ByEpoch = std::map<uint64_t, Period>;
 

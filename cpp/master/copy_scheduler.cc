@@ -102,7 +102,8 @@ void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, u
         copies.repair_due || copies.scan.pass == Pass::kRepair ||
         copies.queue.blocks.size() + copies.queue.failed.size() + member.orders.keys_out > 0;
     away_.push_back({member.node.number, member.node.address, id,
-                     later(now, std::min(restart.away_for, timing.restart_max)), few || repairs});
+                     later(now, std::min(restart.away_for, timing.master.restart_max)),
+                     few || repairs});
     return orders_.fail_all_to(member);
   }
   const auto precedes = [&](const Away& away) {
@@ -171,7 +172,7 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
   take_uses(member, delta, now);
   if (delta.uses_lost && !member.drains()) {
-    copies.scan_due = std::min(copies.scan_due, now + timing.rescan_max);
+    copies.scan_due = std::min(copies.scan_due, now + timing.master.rescan_max);
     copies.repair_due = true;
   }
   wire::CopyInstructions plan = take_instructions(member);
@@ -305,7 +306,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
 void CopyScheduler::order_queued(Member& source, Nanos now) {
   MemberCopies::Queue& queue = source.copies.queue;
   if (!queue.failed.empty() && queue.retry_at == kNever) {
-    queue.backoff = std::clamp(2 * queue.backoff, timing.rescan_min, timing.rescan_max);
+    queue.backoff =
+        std::clamp(2 * queue.backoff, timing.master.rescan_min, timing.master.rescan_max);
     queue.retry_at = source.drains() ? now : now + queue.backoff;
   }
   if (queue.retry_at <= now) {

@@ -99,7 +99,8 @@ void EvictionPlanner::add_up_room(Nanos now) {
   uint64_t blocks = 0;
   for (const auto& [number, member] : *members_) {
     MemberHints& node = member->hints;
-    if (node.capacity_bytes > 0 && now - node.reported_at > timing.plan_silence) leave_plan(node);
+    if (node.capacity_bytes > 0 && now - node.reported_at > timing.master.plan_silence)
+      leave_plan(node);
     if (node.capacity_bytes == 0) continue;
     dram_bytes_ += node.capacity_bytes;
     ssd_bytes_ += node.ssd_bytes;

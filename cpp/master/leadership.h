@@ -12,7 +12,7 @@ namespace kvstore {
 
 class Leadership {
  public:
-  explicit Leadership(Nanos now) : settles_at_(later(now, timing.settling)) {}
+  explicit Leadership(Nanos now) : settles_at_(later(now, timing.master.settling)) {}
 
   struct State {
     uint64_t term = 0;
@@ -38,8 +38,8 @@ class Leadership {
 
   // Once this is called, a gap between two calls unsettles the master, which has missed reports.
   void note_awake(Nanos now) {
-    if (now >= awake_until_.load()) settles_at_.store(later(now, timing.settling));
-    awake_until_.store(later(now, timing.master_asleep));
+    if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
+    awake_until_.store(later(now, timing.master.master_asleep));
   }
   // Another master reaches more of the nodes, so clients should go there.
   void set_behind(bool behind) { behind_.store(behind); }

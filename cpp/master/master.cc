@@ -118,7 +118,7 @@ void Master::note_slow(std::span<const NodeNumber> nodes, Nanos now) {
   const auto lock = members_.lock();
   for (const NodeNumber number : nodes) {
     if (Member* const member = members_.find(number))
-      member->slow_until = now + timing.slow_node_ttl;
+      member->slow_until = now + timing.master.slow_node_ttl;
   }
 }
 
@@ -141,7 +141,7 @@ void Master::describe_membership(const std::string& digest, wire::Located* locat
   const MemberRecords& member_records = registry.member_records();
   registry.describe(located);
   located->forgotten = member_records.to_defer_for(digest);
-  located->complete_in = !member_records.is_known()   ? timing.settling
+  located->complete_in = !member_records.is_known()   ? timing.master.settling
                          : member_records.was_found() ? 0
                                                       : leadership.settles_in(now);
   if (located->map_version >> 1 != map_version(now) >> 1)  // The members have changed meanwhile.

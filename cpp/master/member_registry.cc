@@ -72,7 +72,7 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
     // The member may be about to join again, after this master's start or a broken connection.
-    must_wait |= !join.disks.empty() && now - other->reported_at < timing.settling &&
+    must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
   std::vector<uint64_t> old_disks =
@@ -141,8 +141,8 @@ void MemberRegistry::keep_older_disks(const Member& member) {
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member)) store_positions(*member);
-    const Nanos left = member->reported_at + timing.absence - now;
-    if (!member->node.suspect || !can_be_owed(*member) || left > timing.fence) continue;
+    const Nanos left = member->reported_at + timing.master.absence - now;
+    if (!member->node.suspect || !can_be_owed(*member) || left > timing.master.fence) continue;
     if (!std::exchange(member->node.fenced, true)) members_.note_change();
     if (leads && left <= 0 && member_records_.error().empty()) mark_absent(*member);
   }

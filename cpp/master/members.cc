@@ -69,7 +69,8 @@ std::vector<NodeNumber> Members::tick(Nanos now) {
   std::vector<NodeNumber> struck_off;
   for (const auto& [number, member] : *table_) {
     // After such a gap it is this process that has slept, and no node.
-    if (gap > timing.tick_gap) member->reported_at = std::min(now, member->reported_at + gap);
+    if (gap > timing.master.tick_gap)
+      member->reported_at = std::min(now, member->reported_at + gap);
     const Nanos silence = now - member->reported_at;
     if (silence > limits_.struck_off) {
       struck_off.push_back(number);

@@ -27,21 +27,21 @@ class OtherMasters {
   // Returns true for one caller in each interval, whose node then carries this master's counts.
   bool is_time_to_send(Nanos now) {
     Nanos due = send_at_.load();
-    return now >= due && send_at_.compare_exchange_strong(due, now + timing.share_counts);
+    return now >= due && send_at_.compare_exchange_strong(due, now + timing.master.share_counts);
   }
 
   // Two nodes may overtake each other, so the higher count stays. `version` is the wire of the node.
   void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {
-      return now - each.second.heard > timing.shared_counts_ttl;
+      return now - each.second.heard > timing.master.shared_counts_ttl;
     });
     Master& master = masters_[matches.master];
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
     // An older node drops the fields of wire 5, so it counts only while no newer one brings them.
-    if (version >= 5) master.whole_until = now + timing.shared_counts_ttl;
+    if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;
       if (total(matches.hit_stats) >= total(master.hit_stats)) master.hit_stats = matches.hit_stats;
@@ -60,7 +60,7 @@ class OtherMasters {
     std::map<std::string, Counts> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard > timing.shared_counts_ttl) continue;
+      if (now - master.heard > timing.master.shared_counts_ttl) continue;
       for (const auto& [digest, counts] : master.by_namespace) {
         all[digest].requested += counts.requested;
         all[digest].hits += counts.hits;
@@ -72,14 +72,14 @@ class OtherMasters {
   bool any(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
-      return now - each.second.heard <= timing.shared_counts_ttl;
+      return now - each.second.heard <= timing.master.shared_counts_ttl;
     });
   }
   std::vector<wire::HitStatsReply> demands(Nanos now) const {  // without their curves
     std::vector<wire::HitStatsReply> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= timing.shared_counts_ttl)
+      if (now - master.heard <= timing.master.shared_counts_ttl)
         all.push_back({master.hit_stats, {}, master.period});
     }
     return all;
@@ -88,7 +88,7 @@ class OtherMasters {
   bool find_slow(uint64_t epoch, Nanos now) const {
     const std::lock_guard lock(mutex_);
     return std::ranges::any_of(masters_, [&](const auto& each) {
-      return now - each.second.heard <= timing.shared_counts_ttl &&
+      return now - each.second.heard <= timing.master.shared_counts_ttl &&
              std::ranges::count(each.second.slow, epoch) > 0;
     });
   }
@@ -96,7 +96,7 @@ class OtherMasters {
   void add_complaints(wire::Complaints* sum, Nanos now) const {
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
-      if (now - master.heard <= timing.shared_counts_ttl) sum->add(master.complaints);
+      if (now - master.heard <= timing.master.shared_counts_ttl) sum->add(master.complaints);
     }
   }
 

@@ -114,7 +114,7 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
   drain.rounds = 0;
   if (!failed) return;
   drain.covered_until = MemberCopies::Drain().covered_until;
-  copies.scan_due = now + std::max(copies.queue.backoff, timing.rescan_min);
+  copies.scan_due = now + std::max(copies.queue.backoff, timing.master.rescan_min);
 }
 
 }  // namespace kvstore

@@ -37,7 +37,7 @@ std::vector<std::string> Tenancy::end_idle(
   for (auto& [digest, space] : spaces_) {
     const bool lives = space.matches.use_count() > 1 || space.sum.has_blocks();
     space.idle_since = lives ? kNever : std::min(space.idle_since, now);
-    if (lives || now - space.idle_since < timing.idle_namespace) continue;
+    if (lives || now - space.idle_since < timing.master.idle_namespace) continue;
     space.idle_since = now;
     ended.push_back(digest);
   }

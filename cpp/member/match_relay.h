@@ -31,7 +31,7 @@ class MatchRelay {
     const std::lock_guard lock(mutex_);
     for (Waiting& each : waiting_[to]) {
       const auto [matches, since] = std::exchange(each, {});
-      if (matches == nullptr || now - since >= timing.relay_ttl) continue;
+      if (matches == nullptr || now - since >= timing.member.relay_ttl) continue;
       for (wire::SampledMatch& match : all.emplace_back(*matches).samples.matches)
         match.time = std::max(match.time, -kNever / 2) - (now - since);
     }

@@ -47,7 +47,7 @@ class Membership::MasterLink {
       if (link != nullptr && ending_.load() && stays_) {
         wire::Reported reply;
         link->ask(reporter_.last_report(*stays_, monotonic_now()), &reply,
-                  {monotonic_now() + timing.leave});
+                  {monotonic_now() + timing.member.leave});
       }
       // The master has probably closed the connection of a token that is rotated out.
       const bool rotated = link != nullptr && options_.token.changes() != token_changes;
@@ -59,9 +59,9 @@ class Membership::MasterLink {
 
   std::unique_ptr<Link> join(std::string* error) {
     Link::Wanted wanted = Link::without_namespace(reporter_.dial(), options_.token);
-    if (reporter_.has_other_addresses()) wanted.stall = timing.pull_stall;
+    if (reporter_.has_other_addresses()) wanted.stall = timing.copies.pull_stall;
     Failure failure;
-    auto link = Link::open(wanted, within(timing.join), &failure);
+    auto link = Link::open(wanted, within(timing.member.join), &failure);
     if (link == nullptr || !link->welcome().master) {
       *error = link == nullptr ? failure.text() : "a node answers there, not a master";
       return nullptr;
@@ -73,11 +73,11 @@ class Membership::MasterLink {
                                              monotonic_now());
     if (!join) return nullptr;
     wire::Joined joined;
-    if (link->ask(*join, &joined, within(timing.join)) != Io::kDone) {
+    if (link->ask(*join, &joined, within(timing.member.join)) != Io::kDone) {
       *error = "it did not let this node in";
       return nullptr;
     }
-    if (joined.paths.size() > 1) link->watch(timing.pull_stall);
+    if (joined.paths.size() > 1) link->watch(timing.copies.pull_stall);
     *error = reporter_.on_joined(joined, monotonic_now());
     return error->empty() ? std::move(link) : nullptr;
   }
@@ -91,7 +91,7 @@ class Membership::MasterLink {
         continue;
       }
       wire::Reported reply;
-      const Io io = link.ask(*report, &reply, within(timing.report));
+      const Io io = link.ask(*report, &reply, within(timing.member.report));
       if (io == Io::kTimedOut) return "it has not answered in time";
       if (io != Io::kDone) break;
       if (!reporter_.on_reply(std::move(reply), monotonic_now()))
@@ -157,7 +157,7 @@ void Membership::pull() {
   for (uint64_t seen = 0; !ending_.load();) {
     if (auto next = agent_.pulls.next(monotonic_now())) {
       puller.run(std::move(*next));
-      idle_at = monotonic_now() + timing.pull_idle;
+      idle_at = monotonic_now() + timing.copies.pull_idle;
     } else if (monotonic_now() >= idle_at) {
       puller.close_connections();
       idle_at = kNever;
@@ -173,7 +173,7 @@ void Membership::do_chores() {
       sleep(agent_.do_chores(monotonic_now()), &seen);
     } catch (const std::bad_alloc&) {
       agent_.options.log("warning", "no memory to list the blocks", {});
-      sleep(monotonic_now() + timing.rescan_max, nullptr);
+      sleep(monotonic_now() + timing.master.rescan_max, nullptr);
     }
   }
 }
@@ -184,22 +184,22 @@ wire::DrainProgress Membership::drain(Nanos deadline) {
   while (true) {
     const auto [progress, goes_on] = agent_.orders.drain_progress(monotonic_now());
     if (!goes_on || monotonic_now() >= deadline) return progress;
-    sleep(monotonic_now() + timing.report_pause, nullptr);
+    sleep(monotonic_now() + timing.member.report_pause, nullptr);
   }
 }
 
 void Membership::follow_names() {
   for (bool first = true; !ending_.load(); first = false) {
     bool resolved = false;
-    auto masters = each_master(options_.masters, {monotonic_now() + timing.master_lookup, &ending_},
-                               &resolved);
+    auto masters = each_master(
+        options_.masters, {monotonic_now() + timing.member.master_lookup, &ending_}, &resolved);
     try {
       if (first || resolved)
         report_to(std::move(masters));  // A resolver that is down ends nothing.
     } catch (const std::system_error& no_thread) {
       agent_.options.log("warning", "no thread for a master", {{"why", no_thread.what()}});
     }
-    sleep(monotonic_now() + timing.master_lookup_again, nullptr);
+    sleep(monotonic_now() + timing.member.master_lookup_again, nullptr);
   }
 }
 

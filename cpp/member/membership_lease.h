@@ -29,8 +29,8 @@ class MembershipLease {
   }
   void on_reply(Node& node, size_t master, Nanos asked_at, bool knows_versions) {
     const std::lock_guard lock(mutex_);
-    by_master_[master] = asked_at + timing.listed_for;
-    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + timing.listed_for);
+    by_master_[master] = asked_at + timing.member.listed_for;
+    if (knows_versions) by_versions_ = std::max(by_versions_, asked_at + timing.member.listed_for);
     publish(node);
   }
 

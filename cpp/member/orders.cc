@@ -143,10 +143,10 @@ std::pair<wire::DrainProgress, bool> Orders::drain_progress(Nanos now) const {
   wire::DrainProgress progress = node_.replication().drain().progress;
   const std::lock_guard lock(mutex_);
   const Nanos silence = now - replied_at_;
-  if (progress.stage == wire::DrainStage::kRunning && silence > timing.drain_silence)
+  if (progress.stage == wire::DrainStage::kRunning && silence > timing.copies.drain_silence)
     progress.stage = wire::DrainStage::kNoMaster;
   const bool electing = progress.stage == wire::DrainStage::kNoMaster &&
-                        silence < timing.drain_election && std::ranges::max(terms_) > 0;
+                        silence < timing.copies.drain_election && std::ranges::max(terms_) > 0;
   return {progress, progress.stage == wire::DrainStage::kRunning || electing};
 }
 

@@ -118,9 +118,9 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   Link::Wanted wanted = Link::without_namespace(*address, token_);
   wanted.hello.version_min = 2;
   wanted.only_epoch = order.epoch;
-  wanted.stall = pull.has_other_paths() ? timing.pull_stall : 0;
+  wanted.stall = pull.has_other_paths() ? timing.copies.pull_stall : 0;
   Failure failure;
-  const Deadline wait{monotonic_now() + timing.pull, &ending_};
+  const Deadline wait{monotonic_now() + timing.copies.pull, &ending_};
   wanted.via = via_for(pull);
   Source source{Link::open(wanted, wait, &failure), nullptr};
   if (source.link == nullptr) {
@@ -130,7 +130,7 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   if (!nics_.empty() && source.link->version() >= 3) {
     // A source without --ucx or a NIC sends its blocks over TCP.
     source.remote_memory =
-        RemoteMemory::open(*source.link, {order.source, nics_, {}, timing.pull, true}, wait,
+        RemoteMemory::open(*source.link, {order.source, nics_, {}, timing.copies.pull, true}, wait,
                            &failure.io, &failure.detail);
   }
   return &(sources_[order.epoch] = std::move(source));
@@ -151,7 +151,7 @@ void Puller::run(Pulls::Pull pull) {
   const bool answered =
       link != nullptr &&
       link->ask(wire::Pull{pull.order.keys, pull.bytes_max, true, path.has_value()}, &pulled,
-                {pull.asked_at + timing.pull, &ending_}) == Io::kDone &&
+                {pull.asked_at + timing.copies.pull, &ending_}) == Io::kDone &&
       Pulls::is_sound(pull, pulled, link->payload_bytes()) &&
       (pulled.extents.empty() || (path && link->payload_bytes() == 0));
   const RoomChange change(agent_.node);
@@ -161,14 +161,16 @@ void Puller::run(Pulls::Pull pull) {
   if (answered && !pulled.extents.empty()) {
     for (const wire::Ping& ping :
          source->remote_memory->take_updates())  // The next pull shows a failure.
-      link->say(ping, {monotonic_now() + timing.pull, &ending_});
+      link->say(ping, {monotonic_now() + timing.copies.pull, &ending_});
     if (!whole) end = Pulls::End::kRdmaFailed;
   } else if (!whole) {
     // A source that is merely silent would be so on every path.
-    const bool path_failed = link ? link->has_stalled() : pull.asked_at - began < timing.pull;
+    const bool path_failed =
+        link ? link->has_stalled() : pull.asked_at - began < timing.copies.pull;
     end = path_failed ? Pulls::End::kPathFailed : Pulls::End::kSourceFailed;
     sources_.erase(pull.order.epoch);
-    if (!ending_.load() && (warned_at_ == 0 || monotonic_now() - warned_at_ >= timing.warn_again)) {
+    if (!ending_.load() &&
+        (warned_at_ == 0 || monotonic_now() - warned_at_ >= timing.member.warn_again)) {
       warned_at_ = monotonic_now();
       agent_.options.log("warning", "copy failed",
                          {{"source", shown(pull.order.source)}, {"why", error}});
@@ -183,9 +185,10 @@ bool Puller::receive(Source& source, std::optional<size_t> path, const wire::Pul
   const auto fill = [&](std::span<iovec> pieces) {
     const Nanos began = monotonic_now();
     if (!path || pulled.extents.empty())
-      return source.link->receive_payload(pieces, {began + timing.pull, &ending_});
+      return source.link->receive_payload(pieces, {began + timing.copies.pull, &ending_});
     const std::vector<RemoteMemory::Piece> reads = take_reads(pieces, &extents);
-    const Io io = source.remote_memory->read(*path, reads, {began + timing.pull_stall, &ending_});
+    const Io io =
+        source.remote_memory->read(*path, reads, {began + timing.copies.pull_stall, &ending_});
     uint64_t bytes = 0;
     for (const RemoteMemory::Piece& read : reads) bytes += read.source.bytes;
     if (io == Io::kDone)

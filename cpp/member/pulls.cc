@@ -105,7 +105,7 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
     return {std::move(taken)};
   }
   if (!later && !room_comes()) return {};  // Its own evictions may have put the SSD behind.
-  if (now <= pull.asked_at + timing.pull_room) return {std::nullopt, true};
+  if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.lost_blocks = true;
   return {};
 }
@@ -113,7 +113,7 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
 void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool intact,
                    Nanos now) {
   Replicas& replicas = node_.blocks().replicas;
-  if (!intact || now - pull.asked_at > timing.copy_ttl) {
+  if (!intact || now - pull.asked_at > timing.copies.copy_ttl) {
     replicas.abort(slot);
     pull.lost_blocks = true;
     return;
@@ -142,7 +142,7 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
     pull.failovers = 0;
     pull.done.failed = pull.done.failed || pull.lost_blocks;
     pull.order.keys.erase(pull.order.keys.begin(), pull.order.keys.begin() + pulled.keys);
-    const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, timing.pull_pause_max);
+    const Nanos of_source = std::clamp<Nanos>(pulled.pause, 0, timing.copies.pull_pause_max);
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);
   }

@@ -117,7 +117,7 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
     node_.blocks().change_log.resync(index_);
   }
   agent_.orders.on_disconnect(index_);
-  if (!error.empty() && (error != logged_ || now - logged_at_ > timing.warn_again) &&
+  if (!error.empty() && (error != logged_ || now - logged_at_ > timing.member.warn_again) &&
       (failovers_left_ > 0 || turn_ % addresses_.size() == 0)) {
     agent_.options.log("warning", "no master", {{"master", dial().text()}, {"why", error}});
     logged_ = error;
@@ -128,7 +128,7 @@ Nanos Reporter::on_lost(const std::string& error, Nanos now) {
     --failovers_left_;
     return now;
   }
-  return now + timing.join_again / std::ssize(addresses_);
+  return now + timing.member.join_again / std::ssize(addresses_);
 }
 
 // ---- reports -----------------------------------------------------------------------------------
@@ -157,7 +157,9 @@ bool Reporter::takes_plans() const {
   return node_.blocks().planned.on() && (node_.tier() == nullptr || connection_.version >= 4);
 }
 
-Nanos Reporter::pause() const { return agent_.orders.offering(index_) ? 0 : timing.report_pause; }
+Nanos Reporter::pause() const {
+  return agent_.orders.offering(index_) ? 0 : timing.member.report_pause;
+}
 
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
@@ -176,14 +178,15 @@ void Reporter::begin_round(Nanos now) {
                               node_.blocks().table.counters().restored_from_pool.load() > 0};
   const auto changes = node_.blocks().take_changes(index_, &sent.resyncs);
   was_restoring_ |= restart.restoring && sent.resyncs;
-  if (now - counted_at_ > timing.heartbeat) count(now);
+  if (now - counted_at_ > timing.member.heartbeat) count(now);
   const bool urgent = sent.version >= 2 && uses_are_urgent();
-  const bool due =
-      urgent || now - replied_at_ > (sent.version >= 2 ? timing.orders_poll : timing.heartbeat) ||
-      agent_.orders.busy(index_) || delta.drain != drain_reported_ || !delta.done.empty() ||
-      !delta.hot.empty() || delta.scan != 0 ||
-      (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) || !applied.empty() ||
-      node_.stale_mark().is_pending();
+  const bool due = urgent ||
+                   now - replied_at_ >
+                       (sent.version >= 2 ? timing.member.orders_poll : timing.member.heartbeat) ||
+                   agent_.orders.busy(index_) || delta.drain != drain_reported_ ||
+                   !delta.done.empty() || !delta.hot.empty() || delta.scan != 0 ||
+                   (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) ||
+                   !applied.empty() || node_.stale_mark().is_pending();
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -200,7 +203,7 @@ void Reporter::begin_round(Nanos now) {
   first.prompts = std::move(prompts);
   for (const Namespace* const space : namespaces)
     first.namespaces.push_back({space->digest, space->version.load()});
-  if (sent.version >= 2 && (urgent || now - uses_reported_at_ > timing.orders_poll))
+  if (sent.version >= 2 && (urgent || now - uses_reported_at_ > timing.member.orders_poll))
     add_uses(&first, now);
   first.revocations = agent_.options.revocations->all_if_changed(&sent.revocations_reported);
   first.matches = agent_.matches.take(index_, now);

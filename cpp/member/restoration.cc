@@ -100,7 +100,7 @@ void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
   for (DiskHistory& disk : join->disks) disk.membership_id = 0;
-  if (now - registered_at_ > timing.absence) join->membership_id = membership_id_;
+  if (now - registered_at_ > timing.master.absence) join->membership_id = membership_id_;
 }
 
 uint64_t Restoration::stale_mark() {
@@ -117,8 +117,8 @@ bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
   if (caught_up_.load() || !node_.is_restoring()) return false;
   const std::lock_guard lock(mutex_);
   if (warned_at_ == 0)
-    warned_at_ = now - timing.warn_again + timing.etcd_holds;  // A start is quiet.
-  if (now - warned_at_ < timing.warn_again) return false;
+    warned_at_ = now - timing.member.warn_again + timing.etcd.holds;  // A start is quiet.
+  if (now - warned_at_ < timing.member.warn_again) return false;
   warned_at_ = now;
   log_("warning", node_.tier() != nullptr ? "ssd waits" : "kept pool waits",
        {{"master", master.text()},
@@ -139,26 +139,26 @@ Nanos Restoration::advance(Nanos now) {
     node_.serve_kept_blocks();
   }
   if (node_.is_restoring()) {
-    if (caught_up_.load()) return now + timing.report_pause;
+    if (caught_up_.load()) return now + timing.member.report_pause;
     return node_.warm_restart().pending() ? pool_expires_ : kNever;
   }
   if (round_.load() == 0) round_.store(node_.report_rounds().next());
 
   const bool has_mark = node_.stale_mark().name() != 0;
-  const bool mark_ends = has_mark && node_.tier()->wait_durable(now + timing.join_again);
+  const bool mark_ends = has_mark && node_.tier()->wait_durable(now + timing.member.join_again);
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
   for (wire::Missed& missed : undurable_)
     missed.unpins = false;  // A later try would end later pins.
   lock.unlock();
-  const Nanos next = has_mark ? now + timing.join_again : kNever;
+  const Nanos next = has_mark ? now + timing.member.join_again : kNever;
   if (applied.empty()) return next;
   for (const wire::Missed& missed : applied) {
     if (missed.unpins) apply(missed, now);
   }
   if (node_.tier() != nullptr && !node_.tier()->wait_durable(now + kJournalTimeout))
-    return now + timing.join_again;
+    return now + timing.member.join_again;
   lock.lock();
   for (const wire::Missed& missed : applied) durable_[missed.name] = true;
   undurable_.erase(undurable_.begin(), undurable_.begin() + std::ssize(applied));

@@ -60,7 +60,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
 
 Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
            std::unique_ptr<Manifest> kept)
-    : ssd_wait_(std::max(timing.ssd_promote, options.timeout_ns / 4 * 3)),
+    : ssd_wait_(std::max(timing.server.ssd_promote, options.timeout_ns / 4 * 3)),
       dead_disks_(options.dead_disks),
       segment_(std::move(segment)),
       tier_(std::move(tier)),
@@ -376,7 +376,7 @@ void Node::end_expired(Nanos now) try {
     const Namespace* const space = blocks_.namespaces.find(digest);
     return space != nullptr && (space->blocks.load() > 0 || space->ssd_bytes.load() > 0);
   };
-  hit_stats_.end_idle(has_blocks, timing.idle_namespace, now);
+  hit_stats_.end_idle(has_blocks, timing.master.idle_namespace, now);
 } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the next round tries again.
 }
 

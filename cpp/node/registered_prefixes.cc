@@ -39,7 +39,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
   const uint64_t room = tenant != nullptr && tenant->dram.has_quota()
                             ? static_cast<uint64_t>(tenant->dram.bytes())
                             : pool_bytes_;
-  const Nanos life = planned_.is_active(clock_.current()) ? timing.chain_stamp : timing.chain_ttl;
+  const Nanos life =
+      planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
   // It varies, or a prompt's ranks would be stamped in one order, and the first would always lose.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= life ||
@@ -97,7 +98,7 @@ void RegisteredPrefixes::keep(const Namespace& space, RegisteredPrefix chain, Na
   by_name_.emplace(name, one.begin());
   num_keys_ += weight_of(one.front().chain);
   kept_.splice(kept_.end(), one);
-  while (num_keys_ > keys_max(pool_bytes_) || now - kept_.front().since > timing.chain_ttl)
+  while (num_keys_ > keys_max(pool_bytes_) || now - kept_.front().since > timing.cluster.chain_ttl)
     take(kept_.begin());
 }
 

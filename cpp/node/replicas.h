@@ -42,7 +42,7 @@ class Replicas {
   bool refuses(const BlockKey& key, Nanos now) const;  // after very many removals
   // A copy keeps its age, so it evicts only what is older.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
-  // As BlockTable::commit(). REQUIRES: it is called within timing.copy_ttl of `asked_at`.
+  // As BlockTable::commit(). REQUIRES: it is called within timing.copies.copy_ttl of `asked_at`.
   Status commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at);
   void abort(SlotId slot);
   uint64_t num_reserved() const { return num_reserved_.load(); }

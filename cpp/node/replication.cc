@@ -53,7 +53,7 @@ uint32_t ReplicationState::count(uint64_t name) {
 }
 
 void ReplicationState::count_read(const BlockKey& key, uint64_t bytes, uint64_t reader, Nanos now) {
-  const auto window = static_cast<uint64_t>(now / timing.hot_window);
+  const auto window = static_cast<uint64_t>(now / timing.copies.hot_window);
   const bool near = count(hash_key(key, reader + window)) == kHotReads;
   const bool busy = count(hash_key(key, window)) == kBusyReads;
   if (!near && !busy) return;

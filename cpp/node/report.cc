@@ -51,7 +51,7 @@ Nanos ReportRounds::put_wait() const {
   for (const Master& master : masters_) {
     if (master.answers) longest = std::max(longest, master.round_trip);
   }
-  return timing.put_report + std::min(2 * longest, timing.put_report_far);
+  return timing.server.put_report + std::min(2 * longest, timing.server.put_report_far);
 }
 
 void ReportRounds::note_round_trip(size_t master, Nanos took) {

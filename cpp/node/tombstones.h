@@ -47,7 +47,7 @@ class Tombstones {
   }
 
  private:
-  static uint64_t lifetime() { return static_cast<uint64_t>(2 * timing.copy_ttl / 1'000); }
+  static uint64_t lifetime() { return static_cast<uint64_t>(2 * timing.copies.copy_ttl / 1'000); }
   static constexpr size_t kKeysMax = 16384;
   struct Times {
     uint64_t removed = 0, put_again = 0;

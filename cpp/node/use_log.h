@@ -42,12 +42,12 @@ class UseLog {
   // Moves what is due into a report. It also begins a new period when that is due.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
-    const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.use_period_max);
+    const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);
     if (const Stamp began = period_began_.load(); began == 0 || clock_.age_of(began, now) >= period)
       period_began_.store(BatchClock::at(now) << kDepthBits);
     const std::lock_guard lock(mutex_);
     for (auto [uses, delay] :
-         {std::pair(&used_, Nanos{0}), std::pair(&put_, timing.replica_wait)}) {
+         {std::pair(&used_, Nanos{0}), std::pair(&put_, timing.copies.replica_wait)}) {
       for (; !uses->empty() && delta->used.size() < wire::kUsesMax; uses->pop_front()) {
         const Use& use = uses->front();
         const Nanos age = clock_.age_of(use.stamp, now);

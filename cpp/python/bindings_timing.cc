@@ -7,40 +7,57 @@
 namespace kvstore {
 namespace {
 
-#define WAIT(name) std::pair(#name, &Timing::name)
+#define WAIT(group, name) std::pair(#name, &timing_for_tests.group.name)
+#define ETCD_WAIT(name) std::pair("etcd_" #name, &timing_for_tests.etcd.name)
 // clang-format off
 constexpr std::array kWaits{
-    WAIT(connect), WAIT(reconnect), WAIT(next_address), WAIT(first_backoff), WAIT(silence),
-    WAIT(goodbye), WAIT(unmap_wait), WAIT(maintenance_busy), WAIT(maintenance_idle), WAIT(slow_lookup),
-    WAIT(room_slice), WAIT(late_commit), WAIT(scan), WAIT(copy), WAIT(save_yield),
-    WAIT(cluster_retry), WAIT(next_master), WAIT(master_stay), WAIT(master_doubt),
-    WAIT(master_turn), WAIT(put_report_far),
-    WAIT(location_ttl), WAIT(chain_ttl), WAIT(save_order), WAIT(chain_stamp), WAIT(load_ttl_min), WAIT(load_ttl_max), WAIT(no_room_pause),
-    WAIT(slow_call), WAIT(avoid_min), WAIT(avoid_max), WAIT(stall_min), WAIT(stall_max),
-    WAIT(control_stall), WAIT(path_rest), WAIT(path_healed), WAIT(nic_choice), WAIT(path_rate_ttl), WAIT(path_log),
-    WAIT(rdma_try_min), WAIT(rdma_try_max), WAIT(rdma_probe), WAIT(rdma_node_probe),
-    WAIT(rdma_node_read), WAIT(rdma_finish), WAIT(rdma_drain), WAIT(rdma_idle), WAIT(hello),
-    WAIT(stalled_peer), WAIT(deadline_check), WAIT(accept_pause), WAIT(revocations_wait),
-    WAIT(token_grace), WAIT(put_report), WAIT(pin_report), WAIT(ssd_promote), WAIT(master_lookup),
-    WAIT(master_lookup_again), WAIT(join), WAIT(join_again), WAIT(report_pause),
-    WAIT(orders_poll), WAIT(heartbeat), WAIT(report), WAIT(leave), WAIT(listed_for),
-    WAIT(replica_wait), WAIT(use_period_max), WAIT(pool_holder), WAIT(relay_ttl), WAIT(relay_delay), WAIT(plan_ttl),
-    WAIT(warn_again), WAIT(pull), WAIT(pull_stall), WAIT(pull_room), WAIT(pull_ssd),
-    WAIT(pull_pause_max), WAIT(pull_idle), WAIT(copy_ttl), WAIT(hot_window), WAIT(drain_silence),
-    WAIT(drain_election), WAIT(settling), WAIT(master_tick), WAIT(tick_gap), WAIT(master_asleep),
-    WAIT(absence), WAIT(fence), WAIT(idle_namespace),
-    WAIT(complaint_pause), WAIT(unreachable_after), WAIT(complaint_ttl), WAIT(recent_period),
-    WAIT(slow_node_ttl), WAIT(restart_max), WAIT(rescan_min), WAIT(rescan_max),
-    WAIT(plan_silence), WAIT(share_counts), WAIT(shared_counts_ttl), WAIT(admin_nodes),
-    WAIT(admin_clear), WAIT(last_report), WAIT(etcd_sync), WAIT(etcd_request), WAIT(etcd_lease),
-    WAIT(etcd_leads), WAIT(etcd_holds), WAIT(etcd_behind)};
+    WAIT(session, connect), WAIT(session, reconnect), WAIT(session, next_address),
+    WAIT(session, first_backoff), WAIT(session, silence), WAIT(session, goodbye),
+    WAIT(session, unmap_wait), WAIT(session, maintenance_busy), WAIT(session, maintenance_idle),
+    WAIT(session, slow_lookup),
+    WAIT(call, room_slice), WAIT(call, late_commit), WAIT(call, scan), WAIT(call, copy),
+    WAIT(call, save_order), WAIT(call, save_yield),
+    WAIT(cluster, cluster_retry), WAIT(cluster, master_turn), WAIT(cluster, next_master),
+    WAIT(cluster, master_stay), WAIT(cluster, master_doubt), WAIT(cluster, location_ttl),
+    WAIT(cluster, chain_ttl), WAIT(cluster, chain_stamp), WAIT(cluster, load_ttl_min),
+    WAIT(cluster, load_ttl_max), WAIT(cluster, no_room_pause), WAIT(cluster, slow_call),
+    WAIT(cluster, avoid_min), WAIT(cluster, avoid_max),
+    WAIT(network, stall_min), WAIT(network, stall_max), WAIT(network, control_stall),
+    WAIT(network, path_rest), WAIT(network, path_healed), WAIT(network, nic_choice),
+    WAIT(network, path_rate_ttl), WAIT(network, path_log), WAIT(network, rdma_try_min),
+    WAIT(network, rdma_try_max), WAIT(network, rdma_probe), WAIT(network, rdma_node_probe),
+    WAIT(network, rdma_node_read), WAIT(network, rdma_finish), WAIT(network, rdma_drain),
+    WAIT(network, rdma_idle),
+    WAIT(server, hello), WAIT(server, stalled_peer), WAIT(server, deadline_check),
+    WAIT(server, accept_pause), WAIT(server, revocations_wait), WAIT(server, token_grace),
+    WAIT(server, put_report), WAIT(server, put_report_far), WAIT(server, pin_report),
+    WAIT(server, ssd_promote),
+    WAIT(member, master_lookup), WAIT(member, master_lookup_again), WAIT(member, join),
+    WAIT(member, join_again), WAIT(member, report_pause), WAIT(member, orders_poll),
+    WAIT(member, heartbeat), WAIT(member, report), WAIT(member, leave), WAIT(member, listed_for),
+    WAIT(member, pool_holder), WAIT(member, relay_ttl), WAIT(member, relay_delay),
+    WAIT(member, plan_ttl), WAIT(member, warn_again),
+    WAIT(copies, pull), WAIT(copies, pull_stall), WAIT(copies, pull_room), WAIT(copies, pull_ssd),
+    WAIT(copies, pull_pause_max), WAIT(copies, pull_idle), WAIT(copies, copy_ttl),
+    WAIT(copies, replica_wait), WAIT(copies, use_period_max), WAIT(copies, hot_window),
+    WAIT(copies, drain_silence), WAIT(copies, drain_election),
+    WAIT(master, settling), WAIT(master, absence), WAIT(master, fence),
+    WAIT(master, idle_namespace), WAIT(master, master_tick), WAIT(master, tick_gap),
+    WAIT(master, master_asleep), WAIT(master, slow_node_ttl), WAIT(master, complaint_pause),
+    WAIT(master, unreachable_after), WAIT(master, complaint_ttl), WAIT(master, recent_period),
+    WAIT(master, restart_max), WAIT(master, rescan_min), WAIT(master, rescan_max),
+    WAIT(master, plan_silence), WAIT(master, share_counts), WAIT(master, shared_counts_ttl),
+    WAIT(master, admin_nodes), WAIT(master, admin_clear), WAIT(master, last_report),
+    ETCD_WAIT(sync), ETCD_WAIT(request), ETCD_WAIT(lease), ETCD_WAIT(leads), ETCD_WAIT(holds),
+    ETCD_WAIT(behind)};
 // clang-format on
 #undef WAIT
+#undef ETCD_WAIT
 static_assert(kWaits.size() * sizeof(Nanos) == sizeof(Timing), "a wait is missing here");
 
 Nanos& wait_named(const std::string& name) {
-  for (const auto& [known, member] : kWaits) {
-    if (name == known) return timing.*member;
+  for (const auto& [known, wait] : kWaits) {
+    if (name == known) return *wait;
   }
   throw pybind11::key_error(name);
 }

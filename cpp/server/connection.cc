@@ -161,7 +161,7 @@ bool Connection::tick(Nanos now) {
     ended_here_ = true;
     return false;
   }
-  if (token_expired(now) && (idle() || now - expired_at_ > timing.token_grace)) return false;
+  if (token_expired(now) && (idle() || now - expired_at_ > timing.server.token_grace)) return false;
   if (again_ == nullptr) return true;
   std::optional<Reply> reply = again_();
   if (!reply) return true;
@@ -322,7 +322,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
     send(challenge());
     return;
   }
-  again_ = [this, until = now_ + timing.revocations_wait]() -> std::optional<Reply> {
+  again_ = [this, until = now_ + timing.server.revocations_wait]() -> std::optional<Reply> {
     if (parts_.credentials.revocations->known()) return challenge();
     if (monotonic_now() < until) return std::nullopt;
     const std::string why =

@@ -39,7 +39,7 @@ void Connection::note_path(PathCounters& path, bool failed) {
   }
   path.failures.fetch_add(1, std::memory_order_relaxed);
   if (now_ < path.quiet_until.load() || path.down.exchange(true)) return;
-  path.quiet_until.store(now_ + timing.path_log);
+  path.quiet_until.store(now_ + timing.network.path_log);
   LogFields fields = named("");
   fields.emplace(fields.begin(), "path", path.address);
   parts_.log_event("warning", "path failed", std::move(fields));

@@ -248,7 +248,7 @@ void Loop::accept_all(Descriptor& listener) {
     spare_ = nullptr;  // the next one waits, then
   }
   if (refused) return;
-  accept_again_ = monotonic_now() + timing.accept_pause;
+  accept_again_ = monotonic_now() + timing.server.accept_pause;
   for (size_t i = 0; i < listeners_.size(); ++i)
     control(epoll_.fd(), EPOLL_CTL_MOD, listeners_[i].fd(), i + 1, 0);
 }
@@ -256,7 +256,7 @@ void Loop::accept_all(Descriptor& listener) {
 void Loop::tick(Nanos now) {
   std::vector<uint64_t> ids(parked_.begin(), parked_.end());
   if (now >= next_look_) {
-    next_look_ = now + timing.deadline_check;
+    next_look_ = now + timing.server.deadline_check;
     ids.clear();
     for (const auto& [id, served] : connections_) ids.push_back(id);
   }

@@ -55,7 +55,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
     node.blocks().replicas.lend(message.keys[pulled.keys++], now, &lending->blocks);
     while (counted < lending->blocks.size()) bytes += lending->blocks[counted++].about.length;
   }
-  lending->read_ssd(now + timing.pull_ssd);
+  lending->read_ssd(now + timing.copies.pull_ssd);
   std::vector<std::span<const uint8_t>> payload;
   for (size_t i = 0; i < lending->blocks.size(); ++i) {
     const LentBlock& block = lending->blocks[i];

@@ -36,7 +36,7 @@ class Reader {
     const Sink::Piece piece{some, nullptr, false};
     Status status = Status::kOutOfSpace;
     if (node_->num_probes.fetch_add(1) < kProbesMax)
-      status = fill({&piece, 1}, message, timing.rdma_node_probe) == Io::kDone
+      status = fill({&piece, 1}, message, timing.network.rdma_node_probe) == Io::kDone
                    ? Status::kOk
                    : Status::kUnavailable;
     node_->num_probes.fetch_sub(1);
@@ -87,7 +87,7 @@ Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
   outcome.again = [context, message, arrival, without_ucx]() -> std::optional<Reply> {
     if (const auto reached = context.reader->reach(message, arrival.version))
       return reply_with(*reached);
-    if (monotonic_now() - arrival.now < timing.rdma_node_probe) return std::nullopt;
+    if (monotonic_now() - arrival.now < timing.network.rdma_node_probe) return std::nullopt;
     return without_ucx("it is still registering its pool");
   };
   return outcome;
@@ -104,7 +104,7 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
   auto sink = std::make_shared<Sink>(std::move(*begun.sink));
   return on_another_thread([context, message, sink] {
     if (context.reader == nullptr ||
-        context.reader->fill(sink->pieces, message, timing.rdma_node_read) != Io::kDone) {
+        context.reader->fill(sink->pieces, message, timing.network.rdma_node_read) != Io::kDone) {
       sink->broken();
       return answer_with(wire::Fetched{Status::kUnavailable, {}});
     }

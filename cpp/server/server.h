@@ -41,8 +41,8 @@ struct ServerOptions {
   size_t disks = 0;         // of the node's SSD tier
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
-  Nanos hello = timing.hello;
-  Nanos stall = timing.stalled_peer;
+  Nanos hello = timing.server.hello;
+  Nanos stall = timing.server.stalled_peer;
 };
 
 struct ServerEvent {

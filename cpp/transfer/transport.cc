@@ -53,7 +53,7 @@ std::vector<std::span<uint8_t>> Found::pieces(uint8_t* segment) const {
 
 CallLimits CallLimits::for_copy() const {
   CallLimits limits = *this;
-  if (passed()) limits.deadline = for_chunk().deadline + timing.late_commit;
+  if (passed()) limits.deadline = for_chunk().deadline + timing.call.late_commit;
   return limits;
 }
 

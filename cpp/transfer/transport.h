@@ -56,7 +56,7 @@ struct CallLimits {
   uint64_t ssd_bytes_max = 0;
   WholeGet* whole_get = nullptr;  // A user's get sets it for all its chunks and nodes.
 
-  // Returns the limits for copying: blocks that were granted by the deadline get timing.late_commit more.
+  // Returns the limits for copying: blocks that were granted by the deadline get timing.call.late_commit more.
   CallLimits for_copy() const;
   // Returns the limits of a chunk that begins now. Its own deadline is fixed.
   CallLimits for_chunk() const;

@@ -3,15 +3,15 @@
 // A call's deadline comes from its caller. A wait in here may end a step earlier only so that another
 // server or path is tried. Intervals at which a thread looks at its own process or devices stand
 // beside their loops.
-// Threads: any may read. Only tests write (tests/support/timing.py), before they start anything.
+// Threads: any thread may read the waits, since they are constant.
 #pragma once
 
 #include "values/types.h"
 
 namespace kvstore {
 
-struct Timing {
-  // ---- a client's session
+// These waits govern a client's session with one node or master.
+struct SessionTiming {
   // The first handshake may take this long, or timeout_s: it needs several round trips.
   Nanos connect = 5'000 * kMillisecond;
   // The same for the keeper's later handshakes and probes, which are repeated.
@@ -32,8 +32,10 @@ struct Timing {
   Nanos maintenance_idle = 1'000 * kMillisecond;
   // The name server's last answer is then used instead.
   Nanos slow_lookup = 50 * kMillisecond;
+};
 
-  // ---- a client's calls
+// These waits govern a client's calls.
+struct CallTiming {
   // A wait at the node can be cancelled this often.
   Nanos room_slice = 50 * kMillisecond;
   // Blocks that were granted by the deadline get this much more.
@@ -46,8 +48,10 @@ struct Timing {
   Nanos save_order = 50 * kMillisecond;
   // A save pauses for loads no longer, so that it cannot starve.
   Nanos save_yield = 1'000 * kMillisecond;
+};
 
-  // ---- a client in a cluster
+// These waits govern a client that reaches nodes through a master.
+struct ClusterTiming {
   // A call that waits for a node or a copy looks this often.
   Nanos cluster_retry = 10 * kMillisecond;
   // The nodes are then asked in place of a master whose answers have been quicker.
@@ -76,8 +80,10 @@ struct Timing {
   Nanos avoid_min = 1'000 * kMillisecond;
   // That pause doubles up to this.
   Nanos avoid_max = 16'000 * kMillisecond;
+};
 
-  // ---- several paths, and RDMA
+// These waits govern the failover between paths, and RDMA.
+struct NetworkTiming {
   // A TCP path without ACKs fails over no sooner: Linux delays them by 40 ms.
   Nanos stall_min = 50 * kMillisecond;
   // It fails over by then, however long the deadline is.
@@ -110,8 +116,10 @@ struct Timing {
   Nanos rdma_drain = 2'000 * kMillisecond;
   // An unused endpoint is then closed, which frees its memory.
   Nanos rdma_idle = 5'000 * kMillisecond;
+};
 
-  // ---- a server
+// These waits govern the server of a node or master.
+struct ServerTiming {
   // A peer that has not proved itself by then loses its connection.
   Nanos hello = 5'000 * kMillisecond;
   // So does one that stops amid a message, since it holds slots.
@@ -132,8 +140,10 @@ struct Timing {
   Nanos pin_report = 100 * kMillisecond;
   // The least wait of a pin or prefetch for the SSD; before wire 4 they carry no deadline.
   Nanos ssd_promote = 750 * kMillisecond;
+};
 
-  // ---- a node and its masters
+// These waits govern a node's reports to its masters.
+struct MemberTiming {
   // The masters' names must resolve within this, or the old addresses stay.
   Nanos master_lookup = 1'000 * kMillisecond;
   // They are resolved this often, since masters move.
@@ -164,8 +174,10 @@ struct Timing {
   Nanos plan_ttl = 2'000 * kMillisecond;
   // The same warning is repeated no more often.
   Nanos warn_again = 60'000 * kMillisecond;
+};
 
-  // ---- copies between nodes
+// These waits govern copies between nodes.
+struct CopyTiming {
   // A pull without progress then fails, and is planned again.
   Nanos pull = 2'000 * kMillisecond;
   // A pull or a report on one of several paths then fails over.
@@ -190,8 +202,10 @@ struct Timing {
   Nanos drain_silence = 1'000 * kMillisecond;
   // It waits for the next leader; this exceeds etcd_lease.
   Nanos drain_election = 10'000 * kMillisecond;
+};
 
-  // ---- a master
+// These waits govern a master's view of its nodes and namespaces.
+struct MasterTiming {
   // Nodes have this long to join a new master, before its index counts.
   Nanos settling = 3'000 * kMillisecond;
   // A silent node then counts as absent, so that removals go on without it within 30 s.
@@ -234,22 +248,71 @@ struct Timing {
   Nanos admin_clear = 10'000 * kMillisecond;
   // A stopped node's last report may still be under way.
   Nanos last_report = 500 * kMillisecond;
-
-  // ---- masters and etcd
-  // A master renews its lease and reads the state this often.
-  Nanos etcd_sync = 500 * kMillisecond;
-  // The next member of etcd is then asked, within the lease.
-  Nanos etcd_request = 1'500 * kMillisecond;
-  // A dead leader is replaced after this; etcd takes whole seconds.
-  Nanos etcd_lease = 5'000 * kMillisecond;
-  // A leader trusts its lease this long, since clocks differ in rate.
-  Nanos etcd_leads = 4'000 * kMillisecond;
-  // A master trusts what it has read from etcd this long.
-  Nanos etcd_holds = 2'000 * kMillisecond;
-  // A master may lack a node this long: they hear of it at different times.
-  Nanos etcd_behind = 2'500 * kMillisecond;
 };
 
-inline constinit Timing timing;
+// These waits govern the masters' election and their state in etcd.
+struct EtcdTiming {
+  // A master renews its lease and reads the state this often.
+  Nanos sync = 500 * kMillisecond;
+  // The next member of etcd is then asked, within the lease.
+  Nanos request = 1'500 * kMillisecond;
+  // A dead leader is replaced after this; etcd takes whole seconds.
+  Nanos lease = 5'000 * kMillisecond;
+  // A leader trusts its lease this long, since clocks differ in rate.
+  Nanos leads = 4'000 * kMillisecond;
+  // A master trusts what it has read from etcd this long.
+  Nanos holds = 2'000 * kMillisecond;
+  // A master may lack a node this long: they hear of it at different times.
+  Nanos behind = 2'500 * kMillisecond;
+};
+
+struct Timing {
+  SessionTiming session;
+  CallTiming call;
+  ClusterTiming cluster;
+  NetworkTiming network;
+  ServerTiming server;
+  MemberTiming member;
+  CopyTiming copies;
+  MasterTiming master;
+  EtcdTiming etcd;
+};
+
+inline constexpr Timing kDefaultTiming;
+
+// A stalled control connection fails over before the maintenance thread's probe gives up.
+static_assert(kDefaultTiming.network.control_stall < kDefaultTiming.session.maintenance_idle);
+// A put's wait for its report ends before the client gives up on the commit.
+static_assert(kDefaultTiming.server.put_report + kDefaultTiming.server.put_report_far <
+              kDefaultTiming.call.late_commit);
+// Every node that is up joins a new master before that master trusts its index.
+static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling);
+// A node that is cut off stops serving upserted objects before a new master goes on without it.
+static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
+// Clients have stopped reading from a silent node before removals go on without it.
+static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master_tick <
+                  kDefaultTiming.master.fence &&
+              kDefaultTiming.master.fence < kDefaultTiming.master.absence);
+// A source gives up on its SSD before the node that pulls gives up on the source.
+static_assert(kDefaultTiming.copies.pull_ssd < kDefaultTiming.copies.pull);
+// A drain outlasts the election of a new leader.
+static_assert(kDefaultTiming.etcd.lease < kDefaultTiming.copies.drain_election);
+// A client that only reconnects neither loses its namespace nor marks its node as unreachable.
+static_assert(kDefaultTiming.session.reconnect < kDefaultTiming.master.idle_namespace &&
+              kDefaultTiming.session.reconnect < kDefaultTiming.master.unreachable_after);
+// A repeated complaint arrives before the last one expires.
+static_assert(kDefaultTiming.master.complaint_pause < kDefaultTiming.master.complaint_ttl);
+// A node keeps its side of an RDMA probe until the client has given up.
+static_assert(kDefaultTiming.network.rdma_probe < kDefaultTiming.network.rdma_node_probe);
+// A leader steps down before etcd can elect another one.
+static_assert(kDefaultTiming.etcd.leads < kDefaultTiming.etcd.lease);
+// A leader can try a second member of etcd before it has to step down.
+static_assert(kDefaultTiming.etcd.sync + 2 * kDefaultTiming.etcd.request <
+              kDefaultTiming.etcd.leads);
+
+// Only tests write this, to make a wait shorter or longer (tests/support/timing.py).
+inline constinit Timing timing_for_tests;
+// The product reads its waits here, and cannot change them.
+inline constexpr const Timing& timing = timing_for_tests;
 
 }  // namespace kvstore

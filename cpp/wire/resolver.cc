@@ -103,7 +103,7 @@ std::vector<std::string> resolve_host(const std::string& host, const Deadline& w
     return name.ips;
   }
   const Nanos began = monotonic_now();
-  const Nanos slow_at = began + std::min(timing.slow_lookup, (wait.deadline - began) / 2);
+  const Nanos slow_at = began + std::min(timing.session.slow_lookup, (wait.deadline - began) / 2);
   for (const uint64_t before = name.answers; name.answers == before;) {
     const Nanos now = monotonic_now();
     if (!name.ips.empty() && now >= slow_at) return name.ips;

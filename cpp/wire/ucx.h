@@ -104,7 +104,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t bytes;
     const std::string* key;  // of the one region there that has all of them
   };
-  // All of them, or not kDone. Reads that a NIC has begun get timing.rdma_finish beyond the
+  // All of them, or not kDone. Reads that a NIC has begun get timing.network.rdma_finish beyond the
   // deadline, since only the end of their connection can stop them.
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 

@@ -49,7 +49,7 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& addr
     connection = std::move(connections_[i]);
     connections_.erase(connections_.begin() + static_cast<ptrdiff_t>(i));
     connection->lost |=
-        connection->owed > 0 && monotonic_now() - connection->moved >= timing.rdma_drain;
+        connection->owed > 0 && monotonic_now() - connection->moved >= timing.network.rdma_drain;
     if (!connection->lost) break;
     if (connection->users == 0) close(*connection);  // Else its last user does.
     connection = nullptr;
@@ -112,7 +112,7 @@ bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
     return connection->users == 0 && connection->owed + connection->posted > 0 &&
-           !connection->lost && now - connection->moved < timing.rdma_drain;
+           !connection->lost && now - connection->moved < timing.network.rdma_drain;
   };
   for (const auto& connection : connections_) {
     if (busy(connection)) library_.progress(connection->worker);
@@ -123,8 +123,8 @@ bool Fabric::drain() {
         (*connection)->users == 0 &&
         ((*connection)->lost ||
          ((*connection)->worker != reader_ &&
-          (num_workers_ > kWorkersMax ||
-           (now - (*connection)->moved > timing.rdma_idle && !outlives_idling(**connection)))));
+          (num_workers_ > kWorkersMax || (now - (*connection)->moved > timing.network.rdma_idle &&
+                                          !outlives_idling(**connection)))));
     drained &= !busy(*connection);
     if (busy(*connection) || !goes) {
       ++connection;
@@ -251,7 +251,7 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     const Io over = pause(lock, moved == 0, wait);
     if (ended != Io::kDone || over == Io::kDone) continue;
     ended = over;
-    until = monotonic_now() + timing.rdma_finish;
+    until = monotonic_now() + timing.network.rdma_finish;
   }
   if (!connection.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
   cut(connection);

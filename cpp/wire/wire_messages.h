@@ -402,7 +402,7 @@ struct Apply {
   void fields2(auto& c) { c(replicas); }
   bool hands_over = false;  // as in Reserve
   void fields3(auto& c) { c(hands_over); }
-  Nanos wait_ns = 0;  // as in Lookup; the node waits at least Timing::ssd_promote
+  Nanos wait_ns = 0;  // as in Lookup; the node waits at least timing.server.ssd_promote
   void fields4(auto& c) { c(wait_ns); }
   Nanos ttl_ns = 0;  // A session's pin with a time limit has these two (node/timed_pins.h).
   bool soft = false;

@@ -123,7 +123,7 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
 
   // The count falls when a put brings a replica, and when the short blocks are evicted.
   cluster.put(2, 9, 2);
-  cluster.run(timing.replica_wait + kSecond);
+  cluster.run(timing.copies.replica_wait + kSecond);
   CHECK(cluster.under_replicated_blocks() == 6);
   cluster.flood(1, 1000);
   cluster.run(kSecond);
@@ -195,8 +195,8 @@ TEST_CASE("more removals than there are tombstones stop every copy for a while")
   CHECK(!core.blocks.replicas.refuses(key_of(1), kSecond));
   for (uint32_t block = 2; block < 1'200'000; ++block)
     core.blocks.table.remove(key_of(block), core.space);
-  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + timing.copy_ttl));
-  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * timing.copy_ttl));
+  CHECK(core.blocks.replicas.refuses(key_of(1'199'999), kSecond + timing.copies.copy_ttl));
+  CHECK(!core.blocks.replicas.refuses(key_of(1'199'999), kSecond + 3 * timing.copies.copy_ttl));
 }
 
 TEST_CASE("the copy rate spaces copies, and an idle time earns little credit") {
@@ -214,7 +214,7 @@ TEST_CASE("a block is hot once a window, for one host and for all") {
   CHECK(!state.is_remote(1));
   for (uint32_t read = 1; read < ReplicationState::kHotReads; ++read)
     state.count_read(key_of(1), 9, 3, 0);
-  state.count_read(key_of(1), 9, 3, timing.hot_window);
+  state.count_read(key_of(1), 9, 3, timing.copies.hot_window);
   CHECK(state.take_hot().empty());
   for (int read = 0; read < 1000; ++read) state.count_read(key_of(2), 9, 3, 0);
   const std::vector<wire::HotBlock> hot = state.take_hot();

@@ -8,7 +8,7 @@ using namespace kvstore;
 
 namespace {
 
-constexpr Nanos kLater = 2 * Timing{}.settling;
+constexpr Nanos kLater = 2 * kDefaultTiming.master.settling;
 
 template <class Message>
 Outcome serve(Service& service, const Message& message) {

@@ -250,7 +250,7 @@ class Client : public Process {
   }
   bool settled_list(const std::vector<BlockKey>& keys) {
     for (const Nanos deadline = now() + kTimeout; now() < deadline;
-         cluster_.scheduler.sleep(10 * timing.cluster_retry)) {
+         cluster_.scheduler.sleep(10 * timing.cluster.cluster_retry)) {
       if (locate(keys, false) &&
           (located_.settled || (located_.durable && located_.complete_in == 0)))
         return true;
@@ -373,7 +373,7 @@ class Client : public Process {
         if (!reply.error.empty()) leave_master();
         removal.on_deferred(reply, now());
       } else {
-        cluster_.scheduler.sleep(10 * timing.cluster_retry);
+        cluster_.scheduler.sleep(10 * timing.cluster.cluster_retry);
         removal.on_paused();
       }
     }

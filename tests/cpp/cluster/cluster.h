@@ -9,13 +9,14 @@ namespace kvstore::sim {
 class Cluster : public World {
  public:
   Cluster(uint64_t seed, StateKind state) : World(seed), etcd{state, num_hosts++} {
-    timing.report_pause = 40 * kMillisecond;  // Idle rounds would take most of the time.
+    timing_for_tests.member.report_pause =
+        40 * kMillisecond;  // Idle rounds would take most of the time.
   }
   ~Cluster() {
     nodes.clear();
     masters.clear();
     scheduler.drop_events();
-    timing = {};
+    timing_for_tests = {};
   }
   Cluster(const Cluster&) = delete;
   Cluster& operator=(const Cluster&) = delete;

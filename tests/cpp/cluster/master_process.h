@@ -89,7 +89,7 @@ class MasterProcess : public Process {
         world_.log("the master on host ", host, " strikes off host ",
                    world_.network.hosts.at(node.address));
       on_request();
-      world_.scheduler.sleep(timing.master_tick);
+      world_.scheduler.sleep(timing.master.master_tick);
     }
   }
   void on_request() {
@@ -110,7 +110,7 @@ class MasterProcess : public Process {
       for (const Calls::Call& call : std::exchange(calls_, {}))
         master->calls.answer(call.name, synced ? clear(call) : "{}");
       listener_->look_again();
-      if (!has_work()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd_sync);
+      if (!has_work()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd.sync);
     }
   }
   // It is one request: what follows a success happens at etcd, and reply() comes after that.
@@ -119,7 +119,7 @@ class MasterProcess : public Process {
     if (etcd_.kind == StateKind::kFile ||
         (world_.now() >= etcd_.away_until && !world_.network.is_cut(host, etcd_.host)))
       return true;
-    world_.scheduler.sleep(timing.etcd_request);
+    world_.scheduler.sleep(timing.etcd.request);
     return false;
   }
   bool is_full() const { return world_.now() < etcd_.full_until; }
@@ -154,9 +154,9 @@ class MasterProcess : public Process {
     const bool alone = etcd_.kind == StateKind::kFile;
     master->set_leadership(stored.term,
                            alone   ? kNever
-                           : leads ? began + timing.etcd_leads
+                           : leads ? began + timing.etcd.leads
                                    : 0,
-                           alone ? kNever : began + timing.etcd_holds, world_.now());
+                           alone ? kNever : began + timing.etcd.holds, world_.now());
     master->leadership.set_behind(behind);
     return !is_refused;
   }
@@ -168,11 +168,11 @@ class MasterProcess : public Process {
     const auto nodes = static_cast<size_t>(
         std::ranges::count_if(master->members(world_.now()),
                               [](const MemberStatus& each) { return !each.node.suspect; }));
-    etcd_.leases[epoch] = {world_.now() + timing.etcd_lease, nodes};
+    etcd_.leases[epoch] = {world_.now() + timing.etcd.lease, nodes};
     if (std::ranges::all_of(etcd_.leases,
                             [&](const auto& lease) { return lease.second.nodes <= nodes; }))
       level_at_ = began;
-    const bool behind = began - level_at_ > timing.etcd_behind;
+    const bool behind = began - level_at_ > timing.etcd.behind;
     if (etcd_.leader == 0 && !behind && !is_full()) {
       etcd_.leader = epoch;
       world_.log("the master on host ", host, " leads in term ", ++etcd_.term);

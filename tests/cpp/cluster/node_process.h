@@ -133,8 +133,8 @@ class NodeProcess : public Process {
         wire::Reported reply;
         const Result result = link.connection.ask(
             *report, &reply,
-            link.reporter.has_other_addresses() && is_link_down(link) ? timing.pull_stall
-                                                                      : timing.report);
+            link.reporter.has_other_addresses() && is_link_down(link) ? timing.copies.pull_stall
+                                                                      : timing.member.report);
         for (const wire::Order& order : reply.copies.orders)
           world_.num_ordered += order.keys.size();
         link.joined =
@@ -149,13 +149,15 @@ class NodeProcess : public Process {
     return world_.network.links_down[link.reporter.dial().text()] > world_.now();
   }
   bool join(MasterLink& link) {
-    const Nanos timeout =
-        link.reporter.has_other_addresses() && is_link_down(link) ? timing.pull_stall : timing.join;
+    const Nanos timeout = link.reporter.has_other_addresses() && is_link_down(link)
+                              ? timing.copies.pull_stall
+                              : timing.member.join;
     if (link.connection.open(link.reporter.dial().text(), timeout) != Result::kDone) return false;
     const auto join = link.reporter.on_connected(link.connection.epoch(), link.connection.version(),
                                                  {machine_.addresses.front()}, world_.now());
     wire::Joined joined;
-    if (!join || link.connection.ask(*join, &joined, timing.join) != Result::kDone) return false;
+    if (!join || link.connection.ask(*join, &joined, timing.member.join) != Result::kDone)
+      return false;
     return link.reporter.on_joined(joined, world_.now()).empty();
   }
 
@@ -170,15 +172,15 @@ class NodeProcess : public Process {
       Connection source(world_.network, host, machine_.version);
       const bool stalls =
           next->has_other_paths() && world_.network.links_down[next->address] > world_.now();
-      const bool open =
-          source.open(next->address, stalls ? timing.pull_stall : timing.pull) == Result::kDone &&
-          source.epoch() == next->order.epoch;
+      const bool open = source.open(next->address, stalls ? timing.copies.pull_stall
+                                                          : timing.copies.pull) == Result::kDone &&
+                        source.epoch() == next->order.epoch;
       next->asked_at = world_.now();
       wire::Pulled pulled;
       std::vector<uint8_t> bytes;
       const bool whole = open &&
                          source.ask(wire::Pull{next->order.keys, next->bytes_max}, &pulled,
-                                    timing.pull, &bytes) == Result::kDone &&
+                                    timing.copies.pull, &bytes) == Result::kDone &&
                          Pulls::is_sound(*next, pulled, bytes.size());
       for (size_t i = 0; whole && i < pulled.blocks.size(); ++i)
         commit(*next, pulled.blocks[i], std::span(bytes).subspan(i * kLength, kLength));
@@ -233,7 +235,8 @@ class NodeProcess : public Process {
     for (MasterLink& link : links_) {
       wire::Reported reply;
       if (link.joined && link.connection.is_open())
-        link.connection.ask(link.reporter.last_report(stays, world_.now()), &reply, timing.leave);
+        link.connection.ask(link.reporter.last_report(stays, world_.now()), &reply,
+                            timing.member.leave);
     }
     if (tier_ != nullptr) tier_->save(keeps);
     std::string error;
@@ -249,7 +252,7 @@ class NodeProcess : public Process {
     node->replication().begin_drain(Replicas::Scope::kMemory);
     const Nanos deadline = world_.now() + 9 * kSecond;
     while (agent->orders.drain_progress(world_.now()).second && world_.now() < deadline)
-      world_.scheduler.sleep(timing.report_pause);
+      world_.scheduler.sleep(timing.member.report_pause);
   }
 
   World& world_;

@@ -132,7 +132,7 @@ class Scenario {
       const auto held = static_cast<uint32_t>(client.get(keys_of(chain, kChainBlocks)).size());
       if (held < kChainBlocks) client.put(keys_of(chain + held, kChainBlocks - held), 1);
     };
-    sleep(timing.settling, timing.settling + kSecond);
+    sleep(timing.master.settling, timing.master.settling + kSecond);
     Nanos next_chain = 0, next_use = 0;
     for (uint32_t turn = 0;; scheduler_.wait(nullptr, std::min(next_chain, next_use))) {
       while (paused_) scheduler_.sleep(kSecond / 4);
@@ -262,7 +262,7 @@ class Scenario {
     }
     paused_ = true;
     // An order that a tombstone has failed is tried again until that is gone.
-    scheduler_.sleep(4 * timing.copy_ttl + timing.rescan_max + 10 * kSecond);
+    scheduler_.sleep(4 * timing.copies.copy_ttl + timing.master.rescan_max + 10 * kSecond);
     copies_.at_the_end(5 * kSecond);
     check_indexes(cluster, fail_);
     removals_.at_the_end(digest_of("objects"));
