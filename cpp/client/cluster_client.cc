@@ -5,18 +5,15 @@
 #include <map>
 #include <thread>
 
+#include "transfer/group_match.h"
 #include "values/notices.h"
 #include "values/timing.h"
 
 namespace kvstore {
 
-CallLimits ClusterClient::share(CallLimits limits, bool others) {
-  const Nanos now = monotonic_now();
-  if (others && limits.deadline != kNever) {
-    limits.deadline = now + std::max<Nanos>(0, limits.for_chunk().deadline - now) / 2;
-    limits.idle_timeout /= 2;
-  }
-  return limits;
+wire::GroupsMatched ClusterClient::match_groups(const wire::MatchGroups& question) {
+  auto matched = matcher_.match_groups(question);
+  return matched ? std::move(*matched) : match_groups_by_keys(*this, question);
 }
 
 // A node of this host that joins later is pinned from its first call on.
@@ -170,8 +167,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   // Asking takes no longer than the call may, or else than a match.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
-  if (node.empty() && wanted > 1)
-    check_existence({keys, 0, {}, {}, 0, false}, nullptr, {asked_by, limits.cancelled});
+  if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});
   const auto asking = [&] {
     return Deadline{std::max(asked_by, map_.match_wait().deadline), limits.cancelled};
   };
@@ -196,7 +192,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
 std::vector<Listed> ClusterClient::list() {
   std::map<std::array<uint8_t, kKeyBytes>, Listed> blocks;
   map_.require_known(map_.master().default_wait(), "nothing can be listed");
-  at_reachable([&](NodeClient& client) {
+  at_reachable(map_, [&](NodeClient& client) {
     for (Listed& block : client.list()) {
       Listed& known = blocks[block.key.bytes];
       block.pinned = block.pinned || known.pinned;
@@ -212,7 +208,7 @@ std::vector<Listed> ClusterClient::list() {
 
 UsageReport ClusterClient::usage() {
   UsageReport sum;
-  at_reachable([&](NodeClient& client) {
+  at_reachable(map_, [&](NodeClient& client) {
     const UsageReport here = client.usage();
     sum.pages = here.pages;
     for (const auto& [name, count] : here.counts) {
@@ -226,41 +222,20 @@ UsageReport ClusterClient::usage() {
 
 uint64_t ClusterClient::view_bytes_max() {
   uint64_t sum = 0;
-  at_reachable([&](NodeClient& client) { sum += client.view_bytes_max(); });
+  at_reachable(map_, [&](NodeClient& client) { sum += client.view_bytes_max(); });
   return sum;
 }
 
 std::string ClusterClient::audit() {
   std::string problems;
-  at_reachable([&](NodeClient& client) { problems += client.audit(); });
+  at_reachable(map_, [&](NodeClient& client) { problems += client.audit(); });
   return problems;
 }
 
 bool ClusterClient::settle(Nanos deadline) {
   bool settled = true;
-  at_reachable([&](NodeClient& client) { settled = client.settle(deadline) && settled; });
+  at_reachable(map_, [&](NodeClient& client) { settled = client.settle(deadline) && settled; });
   return settled;
-}
-
-// Calls the nodes that answer, one after the other, until `done`. Late ones come last.
-void ClusterClient::at_reachable(const std::function<void(NodeClient&)>& call,
-                                 const std::function<bool()>& done) {
-  const Deadline wait = map_.master().default_wait();
-  map_.refresh(wait);
-  if (!map_.has_map()) throw_unavailable(map_.why_unknown());
-  Members members = map_.members();
-  std::ranges::stable_partition(
-      members, [&](const MemberPtr& one) { return map_.client_of(*one) != nullptr; });
-  for (const MemberPtr& member : members) {
-    if (done && done()) return;
-    map_.await_any({&member, 1}, wait);
-    const auto client = map_.client_of(*member);
-    try {
-      if (client != nullptr) call(*client);
-    } catch (const std::system_error&) {
-      if (client->session().answers()) throw;  // Otherwise it has gone meanwhile.
-    }
-  }
 }
 
 }  // namespace kvstore

@@ -1,24 +1,22 @@
-// The client of a cluster: replication and failover over the nodes of a ClusterMap.
-//   cluster_put.cc     blocks go where placement says, until `replicas` nodes have them
-//   cluster_get.cc     each block comes from a node that holds it, and fails over to the others
-//   cluster_client.cc  the calls that go to many nodes; all_nodes.h has those that must reach all
+// ClusterClient is the Transport to a cluster. It hands each call to the part that has that job:
+//   ClusterWriter   puts blocks, until `replicas` nodes have them
+//   ClusterMatcher  finds which blocks are stored
+//   ClusterReader   gets and leases blocks, and fails over between their replicas
+//   AllNodes        removes, unpins and clears, which must reach every node
+// All parts share one ClusterMap. ClusterClient itself sends pins and inspections to many nodes.
 // Threads: any.
 #pragma once
 
-#include <map>
 #include <memory>
-#include <set>
 #include <string>
-#include <system_error>
 #include <vector>
 
 #include "client/all_nodes.h"
-#include "client/long_prefixes.h"
-#include "client/put_placement.h"
+#include "client/cluster_matcher.h"
+#include "client/cluster_reader.h"
+#include "client/cluster_writer.h"
 
 namespace kvstore {
-
-using LongPrefix = LongPrefixes<ClusterMap>::LongPrefix;
 
 class ClusterClient final : public Transport {
  public:
@@ -50,39 +48,62 @@ class ClusterClient final : public Transport {
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
 
   PutOutcome put(const PutRequest& request, const Memories& blocks,
-                 const CallLimits& limits) override;
+                 const CallLimits& limits) override {
+    return writer_.put(request, blocks, limits);
+  }
   // A put in parts stays with the node that has granted it; its replicas are copied from there.
-  std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits) override;
-  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
+  std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
+                                      const CallLimits& limits) override {
+    return writer_.reserve(request, limits);
+  }
+  void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override {
+    writer_.reserve_more(grants, chain, limits);
+  }
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
-               const CallLimits& limits) override;
-  PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
+               const CallLimits& limits) override {
+    return writer_.write(grants, blocks, range, limits);
+  }
+  PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override {
+    return writer_.commit(grants, end, otherwise);
+  }
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                               const CallLimits& limits) override {
     return write_then_commit(grants, blocks, limits);
   }
 
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range,
-                 const CallLimits& limits) override;
-  Matched match(Keys keys, size_t skip, uint16_t ranks) override;
+                 const CallLimits& limits) override {
+    return reader_.get(keys, blocks, range, limits);
+  }
+  Matched match(Keys keys, size_t skip, uint16_t ranks) override {
+    return matcher_.match(keys, skip, ranks);
+  }
   wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
   void client_counters(wire::ClientCounters client_counters) override {
     map_.master().queue_counters(std::move(client_counters), map_.is_cut_off());
   }
-  wire::Explained explain(Keys keys, uint16_t ranks) override;
+  wire::Explained explain(Keys keys, uint16_t ranks) override {
+    return matcher_.explain(keys, ranks);
+  }
   wire::Watched watch(Keys keys) override;
-  std::vector<bool> exists(Keys keys) override;
-  std::vector<bool> match_each(Keys keys) override;
+  std::vector<bool> exists(Keys keys) override { return matcher_.exists(keys); }
+  std::vector<bool> match_each(Keys keys) override { return matcher_.match_each(keys); }
   // It always leases the leading run.
-  std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool run) override;
+  std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool /*run*/) override {
+    return reader_.lookup(keys, skip);
+  }
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
-                  const CallLimits& limits) override;
-  Released release(LeaseBatch& leases) override;
-  bool make_view(LeaseBatch& leases) override;
-  std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
-  std::vector<Status> verify(LeaseBatch& leases) override;
-  Id ticket(LeaseBatch& leases) override;
-  std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
+                  const CallLimits& limits) override {
+    return reader_.read(leases, first, blocks, range, limits);
+  }
+  Released release(LeaseBatch& leases) override { return reader_.release(leases); }
+  bool make_view(LeaseBatch& leases) override { return reader_.make_view(leases); }
+  std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override {
+    return reader_.view(leases, item);
+  }
+  std::vector<Status> verify(LeaseBatch& leases) override { return reader_.verify(leases); }
+  Id ticket(LeaseBatch& leases) override { return reader_.ticket(leases); }
+  std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override { return reader_.redeem(ticket); }
 
   size_t apply(KeyOperation operation, Keys keys) override;
   size_t replicate(Keys keys, const std::string& node, const CallLimits& limits) override;
@@ -103,65 +124,18 @@ class ClusterClient final : public Transport {
   }
 
  private:
-  static constexpr const char* kNoNode =
-      "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
-  // A node gets half of the time that is left if there are others to fail over to.
-  static CallLimits share(CallLimits limits, bool others);
-
-  // cluster_put.cc
-  // What the cluster has of a put's blocks.
-  struct ExistenceCheck {
-    std::vector<size_t> fresh;                    // the items that nobody holds
-    std::vector<BlockKey> under_replicated_keys;  // of those that too few nodes hold
-    uint32_t replicas = 0;  // the fewest that a held block has, or else the wanted count
-  };
-  // `head` is null unless the put's head is long.
-  ExistenceCheck check_existence(const PutRequest& request, LongPrefix* head,
-                                 const CallLimits& limits);
-  bool expects_new(const PutRequest& request);
-  void warn_of_unknown_node(const std::string& address, const CallLimits& limits);
-  void ask_for_replicas(std::vector<BlockKey> keys);
-  std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
-  Members targets(const PutRequest& request, size_t item, const LongPrefix* head,
-                  const CallLimits& limits);
-  // The part that a put and a put in parts share. `send` gives a node the request for some items.
-  using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
-                                        std::span<const size_t>, const CallLimits&)>;
-  PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
-                   const Send& send);
-  size_t chain_share(const PutRequest& request, std::span<const size_t> items,
-                     const MemberPtr& member, const LongPrefix* head);
-  // cluster_get.cc
-  struct Sources;
-  Sources sources_from_cache(Keys keys);
-  Sources sources_from_master(Keys keys, const std::vector<size_t>& items,
-                              const std::vector<Members>& failed, const CallLimits& limits);
-  std::vector<bool> located(Keys keys, const Deadline& wait);
-  void require_answer();
-  // These two return a holder of the first key, or null, and how many of the keys it may have.
-  std::pair<MemberPtr, size_t> cached_holder(Keys keys);
-  std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
-  void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
-  bool has_local_node();
-  // cluster_client.cc
   size_t apply_at_holders(KeyOperation operation, Keys keys, PinLimit limit);
-  void at_reachable(const std::function<void(NodeClient&)>& call,
-                    const std::function<bool()>& done = {});
 
   ClusterMap map_;
   SessionPins pins_;
   AllNodes all_nodes_{map_, pins_};
-  LongPrefixes<ClusterMap> prefixes_{map_};
+  ClusterWriter writer_{map_};
+  ClusterMatcher matcher_{map_};
+  ClusterReader reader_{map_};
   Loans loans_;
   std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
-  // So many puts must find all their blocks new before expects_new() guesses. Racing threads may
-  // lose a count, which only moves a guess.
-  static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
-  std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
-  std::mutex warned_mutex_;
-  std::set<std::string> warned_nodes_;  // guarded by warned_mutex_
 };
 
 }  // namespace kvstore

@@ -408,7 +408,7 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // A cluster's client names its tickets with zeros at the end (cluster_get.cc).
+  // A cluster's client names its tickets with zeros at the end (cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }

@@ -1,13 +1,10 @@
-// Matches, gets and leases in a cluster (cluster_client.h). The nodes that have a share of a long
-// prefix are read at the same time.
+#include "client/cluster_reader.h"
+
 #include <algorithm>
 #include <numeric>
 
-#include "client/cluster_client.h"
 #include "gpu/gpu_call.h"
 #include "transfer/copy_blocks.h"
-#include "transfer/group_match.h"
-#include "values/chain.h"
 
 namespace kvstore {
 namespace {
@@ -16,29 +13,6 @@ constexpr uint64_t kParallelBytes = uint64_t{1} << 20;  // Less is not worth a t
 // A ticket's lowest bits number its pieces, and the bits above them name the last piece.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
-
-std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
-  std::vector<BlockKey> shards(keys.size());
-  for (size_t i = 0; i < keys.size(); ++i) shards[i] = with_rank(keys[i], rank);
-  return shards;
-}
-
-// `runs` has the holders of one rank's shards, and all ranks have `held_max` blocks.
-Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
-  Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
-  for (const ClusterMap::Run& run : runs)
-    matched.on_disk += run.on_disk.size() == run.holders.size() ? run.blocks : 0;
-  matched.on_disk = std::min(matched.on_disk, matched.blocks);
-  for (const auto& member : runs.empty() ? ClusterMap::Members{} : runs.front().holders) {
-    size_t blocks = 0;
-    for (size_t i = 0; i < runs.size() && std::ranges::count(runs[i].holders, member) > 0; ++i)
-      blocks += runs[i].blocks;
-    matched.by_node.emplace_back(member->node.address, std::min(blocks, matched.blocks));
-  }
-  std::ranges::stable_sort(matched.by_node, std::greater(),
-                           [](const auto& node) { return node.second; });
-  return matched;
-}
 
 // A read that ran out of time was too slow for all that it wanted. One that has waited for the
 // engine says nothing of its node.
@@ -81,7 +55,7 @@ void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& wo
 }
 
 // Copies a piece's blocks into this process. Returns false unless all of them came intact.
-bool fetch(ClusterClient& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos deadline) {
+bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos deadline) {
   std::vector<std::vector<uint8_t>> copies;
   Memories blocks;
   for (const auto& item : piece.leases->items) {
@@ -96,110 +70,10 @@ bool fetch(ClusterClient& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 
 }  // namespace
 
-// ---- match -------------------------------------------------------------------------------------
-
-Matched ClusterClient::match(Keys keys, size_t skip, uint16_t ranks) {
-  const Keys asked = keys.subspan(skip);
-  if (ranks > 1 && !asked.empty() && world_size_of(asked.front()) == ranks) {
-    const wire::MatchGroups question{{asked.begin(), asked.end()}, {{.sizes = {ranks}}}, true};
-    if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
-      return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
-  }
-  // Otherwise each rank is asked for. The counted question comes last, so that the master knows
-  // how far all ranks go.
-  size_t held_max = asked.size();
-  for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
-    if (rank == rank_of(asked.front())) continue;
-    held_max = ClusterMap::num_blocks(
-        map_.locate(shards_of(asked.first(held_max), rank), true, map_.match_wait()));
-  }
-  const std::vector<Run> runs =
-      map_.locate(asked, true, map_.match_wait(), {{held_max, keys.first(skip)}});
-  if (runs.empty()) require_answer();
-  return matched_in(runs, held_max);
-}
-
-wire::GroupsMatched ClusterClient::match_groups(const wire::MatchGroups& question) {
-  auto found = map_.locate_groups(question, 0, {});
-  if (!found) return match_groups_by_keys(*this, question);
-  const size_t held = leading_blocks(found->writers.front(), question.groups.front().sizes.front());
-  const auto on_disk = static_cast<uint32_t>(matched_in(found->runs, held).on_disk);
-  return {std::move(found->writers), on_disk};
-}
-
-// The holders are asked too: the index may be late, and has the keys of all namespaces.
-wire::Explained ClusterClient::explain(Keys keys, uint16_t ranks) {
-  map_.require_known(map_.master().default_wait(), "nothing can be explained");
-  size_t blocks = keys.size(), on_disk = 0;
-  bool denied = false;
-  for (uint16_t rank = 0; rank < ranks && blocks > 0; ++rank) {
-    const auto shards = shards_of(keys.first(blocks), rank);
-    const Keys asked = ranks == 1 ? keys : Keys(shards);
-    size_t held = 0, demoted = 0;
-    bool lacks = false;
-    for (const Run& run : map_.locate(asked, true, map_.master().default_wait())) {
-      size_t most = 0;
-      for (const MemberPtr& member : run.holders) {
-        const auto client = most < run.blocks ? map_.client_of(*member) : nullptr;
-        try {
-          if (client == nullptr) continue;
-          const std::vector<bool> here = client->exists(asked.subspan(held, run.blocks));
-          most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
-          lacks = most < run.blocks;
-        } catch (const std::system_error&) {  // The master then says that the node is away.
-          continue;
-        }
-      }
-      held += most;
-      demoted += run.on_disk.size() == run.holders.size() ? most : 0;
-      if (most < run.blocks) break;
-    }
-    if (held < blocks) denied = lacks;
-    blocks = held;
-    on_disk = std::max(on_disk, demoted);
-  }
-  const Keys missing = keys.subspan(blocks);
-  auto why = ask_wire3<wire::Explained>(
-      map_.master(), wire::Explain{{missing.begin(), missing.end()}, ranks, denied});
-  why.blocks = static_cast<uint32_t>(blocks);
-  why.on_disk = static_cast<uint32_t>(std::min(on_disk, blocks));
-  return why;
-}
-
-std::vector<bool> ClusterClient::located(Keys keys, const Deadline& wait) {
-  std::vector<bool> held;
-  for (const Run& run : map_.locate(keys, false, wait))
-    held.insert(held.end(), run.blocks, !run.holders.empty());
-  held.resize(keys.size());
-  return held;
-}
-
-// Throws system_error if the last look-up has found nothing only because nobody could be asked.
-void ClusterClient::require_answer() {
-  if (!map_.known()) throw_unavailable(map_.why_unknown());
-  const auto answers = [&](const MemberPtr& member) {
-    return map_.client_of(*member, 0) != nullptr;
-  };
-  if (!map_.master().answers() && std::ranges::none_of(map_.members(), answers))
-    throw_unavailable(kNoNode);
-}
-
-std::vector<bool> ClusterClient::exists(Keys keys) {
-  std::vector<bool> held = located(keys, map_.match_wait());
-  if (!map_.known()) throw_unavailable(map_.why_unknown());
-  return held;
-}
-
-std::vector<bool> ClusterClient::match_each(Keys keys) {
-  std::vector<bool> held = located(keys, map_.match_wait());
-  require_answer();
-  return held;
-}
-
 // ---- get ---------------------------------------------------------------------------------------
 
 // One round of a get.
-struct ClusterClient::Sources {
+struct ClusterReader::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
   std::vector<size_t> left;  // the items for the next round
   bool others = false;       // There may be nodes to fail over to.
@@ -207,7 +81,7 @@ struct ClusterClient::Sources {
 
 // The first round follows the location cache. Each later one asks the master, and then the next
 // holder of each block that is still missing. A late node is waited for when no other is left.
-GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range,
+GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range,
                               const CallLimits& limits) {
   map_.expire();
   if (!map_.await_known(map_.wait_of(limits)))
@@ -222,7 +96,8 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
     std::vector<GetOutcome> got(shares.size());
     at_nodes(shares.size(), parallel, [&](size_t i) {
       const auto& [member, items] = shares[i];
-      const CallLimits own = share(limits, sources.others || (!parallel && i + 1 < shares.size()));
+      const CallLimits own =
+          share_of_time(limits, sources.others || (!parallel && i + 1 < shares.size()));
       if (limits.waits) map_.await_any({&member, 1}, map_.wait_of(own));
       const auto client = map_.client_of(*member);
       got[i] = GetOutcome::all(items.size(), Status::kUnavailable);
@@ -253,7 +128,7 @@ GetOutcome ClusterClient::get(Keys keys, const Memories& blocks, ByteRange range
   }
 }
 
-ClusterClient::Sources ClusterClient::sources_from_cache(Keys keys) {
+ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
   // Keys that the cache has dropped between two of one node are likely there too. In a later round
@@ -277,7 +152,7 @@ ClusterClient::Sources ClusterClient::sources_from_cache(Keys keys) {
   return sources;
 }
 
-ClusterClient::Sources ClusterClient::sources_from_master(Keys keys,
+ClusterReader::Sources ClusterReader::sources_from_master(Keys keys,
                                                           const std::vector<size_t>& items,
                                                           const std::vector<Members>& failed,
                                                           const CallLimits& limits) {
@@ -309,7 +184,7 @@ ClusterClient::Sources ClusterClient::sources_from_master(Keys keys,
 
 // ---- leases ------------------------------------------------------------------------------------
 
-std::shared_ptr<LeaseBatch> ClusterClient::lookup(Keys keys, size_t skip, bool /*run*/) {
+std::shared_ptr<LeaseBatch> ClusterReader::lookup(Keys keys, size_t skip) {
   map_.expire();
   auto leases = std::make_shared<ClusterLeases>();
   Members failed;  // These could not give the next block.
@@ -337,7 +212,7 @@ std::shared_ptr<LeaseBatch> ClusterClient::lookup(Keys keys, size_t skip, bool /
   return leases;
 }
 
-std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::cached_holder(Keys keys) {
+std::pair<ClusterReader::MemberPtr, size_t> ClusterReader::cached_holder(Keys keys) {
   const uint32_t number = map_.cached(keys.front());
   const auto elsewhere = std::ranges::find_if(keys.subspan(1), [&](const BlockKey& key) {
     return map_.cached(key) != ClusterMap::kUnknown && map_.cached(key) != number;
@@ -345,7 +220,7 @@ std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::cached_holder(Keys ke
   return {map_.member(number), elsewhere - keys.begin()};
 }
 
-std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::located_holder(Keys keys,
+std::pair<ClusterReader::MemberPtr, size_t> ClusterReader::located_holder(Keys keys,
                                                                           const Members& failed) {
   const std::vector<Run> runs = map_.locate(keys, true, map_.master().default_wait());
   if (runs.empty()) return {};
@@ -354,7 +229,7 @@ std::pair<ClusterClient::MemberPtr, size_t> ClusterClient::located_holder(Keys k
   return {map_.choose(run, failed, nullptr), run.blocks};
 }
 
-GetOutcome ClusterClient::read(LeaseBatch& leases, size_t first, const Memories& blocks,
+GetOutcome ClusterReader::read(LeaseBatch& leases, size_t first, const Memories& blocks,
                                ByteRange range, const CallLimits& limits) {
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   outcome.too_small = find_too_small(leases, first, blocks, range);
@@ -373,7 +248,7 @@ GetOutcome ClusterClient::read(LeaseBatch& leases, size_t first, const Memories&
     GetOutcome part;
     const auto read_part = [&] {
       part = piece.client->read(*piece.leases, from - piece.first, into, range,
-                                share(limits, map_.size() > 1));
+                                share_of_time(limits, map_.size() > 1));
       return bytes_timed(part, into);
     };
     if (piece.member == nullptr) {
@@ -392,7 +267,7 @@ GetOutcome ClusterClient::read(LeaseBatch& leases, size_t first, const Memories&
 }
 
 // Gets the blocks whose node failed under the lease from other replicas.
-void ClusterClient::fail_over(Keys keys, const Memories& blocks, const CallLimits& limits,
+void ClusterReader::fail_over(Keys keys, const Memories& blocks, const CallLimits& limits,
                               GetOutcome* outcome) {
   std::vector<size_t> lost;
   for (size_t i = 0; i < blocks.size(); ++i) {
@@ -408,7 +283,7 @@ void ClusterClient::fail_over(Keys keys, const Memories& blocks, const CallLimit
   outcome->revoked = false;
 }
 
-Released ClusterClient::release(LeaseBatch& leases) {
+Released ClusterReader::release(LeaseBatch& leases) {
   Released released = Released::kHeld;
   for (const auto& piece : pieces_of(leases)) {
     if (piece.client->release(*piece.leases) != Released::kHeld) released = Released::kRevoked;
@@ -416,7 +291,7 @@ Released ClusterClient::release(LeaseBatch& leases) {
   return released;
 }
 
-bool ClusterClient::has_local_node() {
+bool ClusterReader::has_local_node() {
   return std::ranges::any_of(map_.members(), [&](const MemberPtr& member) {
     const auto client = map_.is_local(*member) ? map_.client_of(*member) : nullptr;
     return client != nullptr && client->session().shares_memory();
@@ -424,7 +299,7 @@ bool ClusterClient::has_local_node() {
 }
 
 // A client with a node of its own counts on views, so what placement has put elsewhere is fetched.
-bool ClusterClient::make_view(LeaseBatch& leases) {
+bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
@@ -432,7 +307,7 @@ bool ClusterClient::make_view(LeaseBatch& leases) {
   });
 }
 
-std::vector<std::span<uint8_t>> ClusterClient::view(const LeaseBatch& leases, size_t item) {
+std::vector<std::span<uint8_t>> ClusterReader::view(const LeaseBatch& leases, size_t item) {
   for (LeasePiece& piece : pieces_of(const_cast<LeaseBatch&>(leases))) {
     if (item >= piece.first + piece.leases->items.size()) continue;
     if (!piece.fetched.empty()) return {piece.fetched[item - piece.first]};
@@ -441,14 +316,14 @@ std::vector<std::span<uint8_t>> ClusterClient::view(const LeaseBatch& leases, si
   return {};
 }
 
-std::vector<Status> ClusterClient::verify(LeaseBatch& leases) {
+std::vector<Status> ClusterReader::verify(LeaseBatch& leases) {
   std::vector<Status> statuses;
   for (const auto& piece : pieces_of(leases))
     std::ranges::copy(piece.client->verify(*piece.leases), std::back_inserter(statuses));
   return statuses;
 }
 
-Id ClusterClient::ticket(LeaseBatch& leases) {
+Id ClusterReader::ticket(LeaseBatch& leases) {
   const auto pieces = pieces_of(leases);
   if (pieces.empty()) return {};
   if (pieces.size() == 1 && pieces[0].client->session().wire_version() < 2)
@@ -469,7 +344,7 @@ Id ClusterClient::ticket(LeaseBatch& leases) {
   return leases.ticket;
 }
 
-std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
+std::shared_ptr<LeaseBatch> ClusterReader::redeem(const Id& ticket) {
   map_.require_known(map_.master().default_wait(), "the ticket was not redeemed");
   auto leases = std::make_shared<ClusterLeases>();
   const auto add = [&](const Id& name) {
@@ -479,7 +354,7 @@ std::shared_ptr<LeaseBatch> ClusterClient::redeem(const Id& ticket) {
       if (const auto piece = client.redeem(name))
         leases->add(nullptr, client.shared_from_this(), piece);
     };
-    at_reachable(ask, found);
+    at_reachable(map_, ask, found);
     return found();
   };
   const uint64_t last = (ticket.low & kPieceMask) == 0 ? ticket.low >> kPieceBits & kPieceMask : 0;

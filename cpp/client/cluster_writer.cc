@@ -1,10 +1,8 @@
-// Puts into a cluster (cluster_client.h): a census finds the new blocks, and a PutPlacement says where
-// they go. Blocks that are held already get their missing replicas by copies, because the first
-// writer's bytes stand.
+#include "client/cluster_writer.h"
+
 #include <algorithm>
 #include <numeric>
 
-#include "client/cluster_client.h"
 #include "values/notices.h"
 #include "values/timing.h"
 
@@ -43,9 +41,22 @@ struct ClusterGrants : GrantBatch {
   std::vector<size_t> granted;  // the items that `at_home` has
 };
 
+// The first copy gives a put its outcome; further replicas can only make it invisible.
+void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
+                        const PutOutcome& here, PutOutcome* whole) {
+  whole->visible = whole->visible && here.visible;
+  if (!step.is_first_copy) return;
+  for (size_t i = 0; i < here.statuses.size(); ++i)
+    whole->statuses[step.items[i]] = here.statuses[i];
+  if (whole->node.empty()) whole->parent_held = here.parent_held;
+  whole->node = node;
+  whole->message = here.message;
+  whole->stale = here.stale;
+}
+
 }  // namespace
 
-PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
+PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
                               const CallLimits& limits) {
   if (!map_.await_known(map_.wait_of(limits))) {
     PutOutcome none = PutOutcome::all(blocks.size(), Status::kUnavailable, map_.why_unknown());
@@ -88,7 +99,7 @@ PutOutcome ClusterClient::put(const PutRequest& request, const Memories& blocks,
 
 // A chain that is probably new reserves its slots while the master is asked, which saves a round
 // trip. A wrong guess sends no bytes, but may evict for those slots, so only small puts are guessed.
-bool ClusterClient::expects_new(const PutRequest& request) {
+bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
   map_.expire();
@@ -102,70 +113,86 @@ bool ClusterClient::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// The first copy gives the put its outcome. A put in parts makes only that one, at one node.
-PutOutcome ClusterClient::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
+// A put in parts makes only the first copy, at one node.
+PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
   map_.expire();
-  PutOutcome outcome = PutOutcome::all(request.lengths.size(), Status::kExists);
   std::optional<LongPrefix> long_prefix = prefixes_.touch_long(request, limits);
-  LongPrefix* const head = long_prefix ? &*long_prefix : nullptr;
-  ExistenceCheck existence = check_existence(request, head, limits);
-  outcome.replicas = existence.replicas;
-  if (!existence.fresh.empty()) {
-    const size_t first = existence.fresh.front();
-    for (const size_t item : existence.fresh) outcome.statuses[item] = Status::kUnavailable;
-    outcome.message = kNoNode;
-    outcome.parent_held = false;
-    const Members order = targets(request, first, head, limits);
-    if (head != nullptr) {
-      for (auto& [member, holder] : head->holders) holder.took_last_put = false;
-    }
-    PutPlacement placement(order.size(), std::move(existence.fresh),
-                           in_parts ? 1 : map_.master().options().replicas, request.chain);
-    while (const auto step = placement.next()) {
-      const MemberPtr& member = order[step->node];
-      const auto client = map_.client_of(*member);
-      const std::string why = client == nullptr ? ClusterMap::last_error(*member) : "";
-      if (outcome.message == kNoNode && !why.empty()) outcome.message += " (" + why + ")";
-      std::span<const size_t> items = step->items;
-      if (request.chain && step->has_others && !in_parts)
-        items = items.first(chain_share(request, items, member, head));
-      if (client == nullptr || items.empty()) continue;
-      CallLimits own = share(limits, step->has_others);
-      own.waits = limits.waits && (step->waits || in_parts);
-      PartOfRequest part(request, items);
-      if (head != nullptr) part.request.after = head->at(member).id;
-      const PutOutcome here = send(member, *client, part.request, items, own);
-      if (!request.is_confirmed()) return outcome;
-      if (head != nullptr) head->on_put(member, part.request, here.statuses);
-      placement.on_result(*step, here.statuses);
-      outcome.visible = outcome.visible && here.visible;
-      if (step->is_first_copy) {
-        for (size_t i = 0; i < items.size(); ++i) outcome.statuses[items[i]] = here.statuses[i];
-        if (outcome.node.empty()) outcome.parent_held = here.parent_held;
-        outcome.node = member->node.address;
-        outcome.message = here.message;
-        outcome.stale = here.stale;
-      }
-      if (here.stale || early_end(limits) != Status::kOk) break;
-    }
-    outcome.replicas = std::min(outcome.replicas, placement.replicas());
-    outcome.parent_held =
-        outcome.parent_held || first > 0 || request.skip == 0 ||
-        located(request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
-  }
-  if (head != nullptr) {
-    prefixes_.keep(std::move(*head), request);
+  Put put{request,
+          in_parts,
+          limits,
+          send,
+          long_prefix ? &*long_prefix : nullptr,
+          PutOutcome::all(request.lengths.size(), Status::kExists)};
+  ExistenceCheck existence = check_existence(request, put.prefix, limits);
+  put.outcome.replicas = existence.replicas;
+  if (!existence.fresh.empty() && !store_new(put, std::move(existence.fresh)))
+    return std::move(put.outcome);
+  if (long_prefix) {
+    prefixes_.keep(std::move(*long_prefix), request);
   } else if (request.chain) {
-    prefixes_.touch_whole(request.keys.first(request.skip), outcome.node, limits);
+    prefixes_.touch_whole(request.keys.first(request.skip), put.outcome.node, limits);
   }
   ask_for_replicas(std::move(existence.under_replicated_keys));
-  return outcome;
+  return std::move(put.outcome);
+}
+
+// Tries one node after another until the items have their replicas. Returns false if the master
+// has denied the guess that they are new.
+bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
+  const PutRequest& request = put.request;
+  PutOutcome& outcome = put.outcome;
+  const size_t first = items.front();
+  for (const size_t item : items) outcome.statuses[item] = Status::kUnavailable;
+  outcome.message = kNoNodeAnswers;
+  outcome.parent_held = false;
+  const Members order = targets(request, first, put.prefix, put.limits);
+  if (put.prefix != nullptr) {
+    for (auto& [member, holder] : put.prefix->holders) holder.took_last_put = false;
+  }
+  PutPlacement placement(order.size(), std::move(items),
+                         put.in_parts ? 1 : map_.master().options().replicas, request.chain);
+  while (const auto step = placement.next()) {
+    const MemberPtr& member = order[step->node];
+    const std::optional<PutOutcome> here = try_node(put, *step, member);
+    if (!here) continue;
+    if (!request.is_confirmed()) return false;
+    placement.on_result(*step, here->statuses);
+    merge_node_outcome(*step, member->node.address, *here, &outcome);
+    if (here->stale || early_end(put.limits) != Status::kOk) break;
+  }
+  outcome.replicas = std::min(outcome.replicas, placement.replicas());
+  outcome.parent_held =
+      outcome.parent_held || first > 0 || request.skip == 0 ||
+      held_anywhere(map_, request.keys.subspan(request.skip - 1, 1), map_.match_wait()).front();
+  return true;
+}
+
+// Sends the step's leading items to one node. Returns nothing if the node does not answer, or
+// already has its share of the chain.
+std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::Step& step,
+                                                  const MemberPtr& member) {
+  const auto client = map_.client_of(*member);
+  const std::string why = client == nullptr ? ClusterMap::last_error(*member) : "";
+  if (put.outcome.message == kNoNodeAnswers && !why.empty())
+    put.outcome.message += " (" + why + ")";
+  std::span<const size_t> items = step.items;
+  if (put.request.chain && step.has_others && !put.in_parts)
+    items = items.first(chain_share(put.request, items, member, put.prefix));
+  if (client == nullptr || items.empty()) return std::nullopt;
+  CallLimits own = share_of_time(put.limits, step.has_others);
+  own.waits = put.limits.waits && (step.waits || put.in_parts);
+  PartOfRequest part(put.request, items);
+  if (put.prefix != nullptr) part.request.after = put.prefix->at(member).id;
+  PutOutcome here = put.send(member, *client, part.request, items, own);
+  if (put.prefix != nullptr && put.request.is_confirmed())
+    put.prefix->on_put(member, part.request, here.statuses);
+  return here;
 }
 
 // A put's `node` is only a preference, so a typo in it would go unnoticed without this warning.
-void ClusterClient::warn_of_unknown_node(const std::string& address, const CallLimits& limits) {
+void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallLimits& limits) {
   constexpr size_t kWarningsMax = 64;
   const auto is_listed = [&] {
     return std::ranges::any_of(
@@ -187,8 +214,8 @@ void ClusterClient::warn_of_unknown_node(const std::string& address, const CallL
 
 // Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
 // used, and their holders learn the wanted count.
-ClusterClient::ExistenceCheck ClusterClient::check_existence(const PutRequest& request,
-                                                             LongPrefix* head,
+ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& request,
+                                                             LongPrefix* prefix,
                                                              const CallLimits& limits) {
   const Keys keys = request.keys.subspan(request.skip);
   const bool chain = request.chain;
@@ -203,9 +230,9 @@ ClusterClient::ExistenceCheck ClusterClient::check_existence(const PutRequest& r
     const Keys some = keys.subspan(at, run.blocks);
     const MemberPtr first = map_.choose(run, {}, nullptr);
     const auto touch_at = [&](const MemberPtr& member) {
-      return head == nullptr || member == nullptr
+      return prefix == nullptr || member == nullptr
                  ? touch(member, some, limits)
-                 : prefixes_.add(*head, member, some, request.skip + at, limits);
+                 : prefixes_.add(*prefix, member, some, request.skip + at, limits);
     };
     const std::vector<bool> held = touch_at(first);
     for (const MemberPtr& member : wanted > 1 ? run.holders : Members{}) {
@@ -232,7 +259,7 @@ ClusterClient::ExistenceCheck ClusterClient::check_existence(const PutRequest& r
 
 // This only hastens the copies, which the nodes' reports of the put bring about too. A tenant may
 // not ask for them, since the index has the keys of all tenants.
-void ClusterClient::ask_for_replicas(std::vector<BlockKey> keys) {
+void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
   if (keys.empty() || replicas < 2 || master.wire_version() < 2 || !master.answers() ||
@@ -244,10 +271,10 @@ void ClusterClient::ask_for_replicas(std::vector<BlockKey> keys) {
 }
 
 // Marks the blocks as used and returns which of them the node holds; the index may be late.
-std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
+std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
                                        const CallLimits& limits) {
   const auto client = member == nullptr ? nullptr : map_.client_of(*member);
-  const size_t held = client == nullptr ? 0 : client->touch(keys, share(limits, true));
+  const size_t held = client == nullptr ? 0 : client->touch(keys, share_of_time(limits, true));
   if (held == 0 || held == keys.size()) return std::vector<bool>(keys.size(), held > 0);
   try {
     return client->exists(keys);
@@ -259,8 +286,8 @@ std::vector<bool> ClusterClient::touch(const MemberPtr& member, Keys keys,
 // Returns the nodes to try for an item. A draining node is among them only if it is named, or if no
 // other node is healthy. A few blocks join the last ones of their long chain, since each of its
 // holders costs every later put a message.
-ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t item,
-                                              const LongPrefix* head, const CallLimits& limits) {
+ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t item,
+                                              const LongPrefix* prefix, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
   if (map_.size() == 0) map_.refresh(wait);
   const auto lengths = request.lengths.subspan(item);
@@ -273,9 +300,9 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
   };
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
-  if (head != nullptr && lengths.size() < kLongChainBlocks) {
+  if (prefix != nullptr && lengths.size() < kLongChainBlocks) {
     std::ranges::stable_partition(order, [&](const MemberPtr& member) {
-      return head->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
+      return prefix->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
     });
   }
   std::ranges::stable_partition(order, named);
@@ -285,24 +312,24 @@ ClusterClient::Members ClusterClient::targets(const PutRequest& request, size_t 
 
 // Returns how many of the items a node should get. If one chain filled it, its background eviction
 // would take the last of them, and leave a gap before those that go to the next node.
-size_t ClusterClient::chain_share(const PutRequest& request, std::span<const size_t> items,
+size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
   const size_t most = std::max<uint64_t>(1, member->node.capacity_bytes / 8 * 7 / slot_bytes);
-  const Keys head = request.keys.first(request.skip + items.front());
-  if (head.size() + items.size() <= most) return items.size();
+  const Keys prefix = request.keys.first(request.skip + items.front());
+  if (prefix.size() + items.size() <= most) return items.size();
   const auto is_there = [&](const BlockKey& key) {
     return map_.cached(key) == member->node.number;
   };
   const size_t there = long_prefix != nullptr
                            ? long_prefix->at(member).blocks
-                           : static_cast<size_t>(std::ranges::count_if(head, is_there));
+                           : static_cast<size_t>(std::ranges::count_if(prefix, is_there));
   return std::min(most - std::min(most, there), items.size());
 }
 
 // ---- in parts ----------------------------------------------------------------------------------
 
-std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
+std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
   map_.require_known(map_.wait_of(limits), "nothing was reserved");
   const auto grants = std::make_shared<ClusterGrants>();
@@ -333,13 +360,13 @@ std::shared_ptr<GrantBatch> ClusterClient::reserve(const PutRequest& request,
   return grants;
 }
 
-void ClusterClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& limits) {
+void ClusterWriter::reserve_more(GrantBatch& batch, bool chain, const CallLimits& limits) {
   auto& grants = static_cast<ClusterGrants&>(batch);
   if (grants.home != nullptr) grants.home->reserve_more(*grants.at_home, chain, limits);
   grants.take_statuses();
 }
 
-Status ClusterClient::write(GrantBatch& batch, const Memories& blocks, ByteRange range,
+Status ClusterWriter::write(GrantBatch& batch, const Memories& blocks, ByteRange range,
                             const CallLimits& limits) {
   auto& grants = static_cast<ClusterGrants&>(batch);
   if (grants.home == nullptr) return Status::kOk;
@@ -347,7 +374,7 @@ Status ClusterClient::write(GrantBatch& batch, const Memories& blocks, ByteRange
                             limits);
 }
 
-PutOutcome ClusterClient::commit(GrantBatch& batch, size_t end, Status otherwise) {
+PutOutcome ClusterWriter::commit(GrantBatch& batch, size_t end, Status otherwise) {
   auto& grants = static_cast<ClusterGrants&>(batch);
   PutOutcome outcome;
   std::vector<BlockKey> stored;

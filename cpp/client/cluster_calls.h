@@ -1,0 +1,54 @@
+// These steps are shared by the parts of a ClusterClient. Any thread may call them.
+#pragma once
+
+#include <algorithm>
+#include <system_error>
+
+#include "client/cluster_map.h"
+
+namespace kvstore {
+
+inline constexpr const char* kNoNodeAnswers =
+    "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
+
+// A node gets half of the time that is left if there are `others` to fail over to.
+inline CallLimits share_of_time(CallLimits limits, bool others) {
+  const Nanos now = monotonic_now();
+  if (others && limits.deadline != kNever) {
+    limits.deadline = now + std::max<Nanos>(0, limits.for_chunk().deadline - now) / 2;
+    limits.idle_timeout /= 2;
+  }
+  return limits;
+}
+
+// Returns for each key whether any node holds it.
+inline std::vector<bool> held_anywhere(ClusterMap& map, KeySpan keys, const Deadline& wait) {
+  std::vector<bool> held;
+  for (const ClusterMap::Run& run : map.locate(keys, false, wait))
+    held.insert(held.end(), run.blocks, !run.holders.empty());
+  held.resize(keys.size());
+  return held;
+}
+
+// Calls the nodes that answer, one after the other, until `done`. Late ones come last.
+inline void at_reachable(ClusterMap& map, const std::function<void(NodeClient&)>& call,
+                         const std::function<bool()>& done = {}) {
+  const Deadline wait = map.master().default_wait();
+  map.refresh(wait);
+  if (!map.has_map()) throw_unavailable(map.why_unknown());
+  ClusterMap::Members members = map.members();
+  std::ranges::stable_partition(members,
+                                [&](const auto& one) { return map.client_of(*one) != nullptr; });
+  for (const auto& member : members) {
+    if (done && done()) return;
+    map.await_any({&member, 1}, wait);
+    const auto client = map.client_of(*member);
+    try {
+      if (client != nullptr) call(*client);
+    } catch (const std::system_error&) {
+      if (client->session().answers()) throw;  // Otherwise it has gone meanwhile.
+    }
+  }
+}
+
+}  // namespace kvstore

@@ -1,0 +1,31 @@
+// ClusterMatcher finds which blocks a cluster holds. It moves no payload.
+// Threads: any thread may call it.
+#pragma once
+
+#include "client/cluster_calls.h"
+
+namespace kvstore {
+
+class ClusterMatcher {
+ public:
+  using Keys = KeySpan;
+  using MemberPtr = ClusterMap::MemberPtr;
+  using Run = ClusterMap::Run;
+
+  explicit ClusterMatcher(ClusterMap& map) : map_(map) {}
+
+  // Transport describes these calls.
+  Matched match(Keys keys, size_t skip, uint16_t ranks);
+  wire::Explained explain(Keys keys, uint16_t ranks);
+  std::vector<bool> exists(Keys keys);
+  std::vector<bool> match_each(Keys keys);
+  // Returns nothing if the master cannot answer for all groups at once.
+  std::optional<wire::GroupsMatched> match_groups(const wire::MatchGroups& question);
+
+ private:
+  void require_answer();
+
+  ClusterMap& map_;
+};
+
+}  // namespace kvstore
