@@ -182,53 +182,14 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
 // that a new master has not heard from stay members.
 void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
   const uint64_t master = master_->epoch();
-  Members fresh;  // It ends with the old members, whose sessions close after the lock is released.
+  Members replaced;  // The old members' sessions close after the lock is released.
   const std::lock_guard lock(mutex_);
   const bool changed =
       located.map_version != asked_version && located.map_version != map_version_.load();
   if (located.states.empty() && located.nodes.empty() && !changed) return;
-  std::unordered_map<uint32_t, const wire::NodeState*> states;
+  NodeStates states;
   for (const wire::NodeState& state : located.states) states[state.number] = &state;
-  const auto epoch_of = [](const MemberPtr& member) { return member->node.epoch; };
-  if (changed) {
-    for (const wire::ClusterNode& node : located.nodes) {
-      const wire::Route route =
-          states.contains(node.number) ? states[node.number]->route : wire::Route{};
-      const auto same = std::ranges::find(members_, node.epoch, epoch_of);
-      MemberPtr member = same == members_.end() || (*same)->route != route ? nullptr : *same;
-      if (member == nullptr || member->node.number != node.number ||
-          member->node.version != node.version) {
-        const MemberPtr before = std::exchange(member, std::make_shared<Member>());
-        member->node = node;
-        member->route = route;
-        member->host = host_id(node.host);
-        if (before != nullptr && before->node.address == node.address) {
-          const std::lock_guard open(before->mutex);
-          member->client = before->client;
-        }
-      }
-      member->suspect.store(node.suspect);
-      member->fenced.store(node.fenced);
-      member->listed_by = master;
-      fresh.push_back(std::move(member));
-    }
-    unheard_.clear();
-    for (const MemberPtr& member : members_) {
-      // A master with durable members lists all that may come back.
-      if (member->listed_by == master || located.durable ||
-          std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
-        continue;
-      fresh.push_back(member);
-      unheard_.push_back(member);
-    }
-    if (std::exchange(master_epoch_, master) != master)
-      doubt_ends_ = monotonic_now() + timing.cluster.master_doubt;
-    members_.swap(fresh);
-    member_records_ = located.member_records;
-    any_forgotten_ = located.any_forgotten;
-    stores_removals_ = located.stores_removals;
-    map_version_.store(located.map_version);
-  }
+  if (changed) replaced = replace_members(located, states, master);
   for (const wire::ClusterNode& node : located.nodes) {
     const auto at = std::ranges::find(members_, node.epoch, epoch_of);
     if (at != members_.end()) (*at)->keeps.store(node.keeps || node.counts.disk_id != 0);
@@ -238,6 +199,58 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
     if (state != states.end() && member->listed_by == master) member->set_load(state->second->load);
   }
   loads_at_.store(monotonic_now());
+}
+
+// Installs the master's list of members, and returns the list before. REQUIRES: mutex_ is held.
+ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
+                                                const NodeStates& states, uint64_t master) {
+  Members fresh;
+  for (const wire::ClusterNode& node : located.nodes) {
+    const wire::Route route =
+        states.contains(node.number) ? states.at(node.number)->route : wire::Route{};
+    MemberPtr member = member_for(node, route);
+    member->suspect.store(node.suspect);
+    member->fenced.store(node.fenced);
+    member->listed_by = master;
+    fresh.push_back(std::move(member));
+  }
+  unheard_.clear();
+  for (const MemberPtr& member : members_) {
+    // A master with durable members lists all that may come back.
+    if (member->listed_by == master || located.durable ||
+        std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
+      continue;
+    fresh.push_back(member);
+    unheard_.push_back(member);
+  }
+  if (std::exchange(master_epoch_, master) != master)
+    doubt_ends_ = monotonic_now() + timing.cluster.master_doubt;
+  members_.swap(fresh);
+  member_records_ = located.member_records;
+  any_forgotten_ = located.any_forgotten;
+  stores_removals_ = located.stores_removals;
+  map_version_.store(located.map_version);
+  return fresh;
+}
+
+// Returns the known member if it still describes this node, and otherwise a new one, which keeps the
+// open connection where it can. REQUIRES: mutex_ is held.
+ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
+                                             const wire::Route& route) const {
+  const auto same = std::ranges::find(members_, node.epoch, epoch_of);
+  MemberPtr member = same == members_.end() || (*same)->route != route ? nullptr : *same;
+  if (member == nullptr || member->node.number != node.number ||
+      member->node.version != node.version) {
+    const MemberPtr before = std::exchange(member, std::make_shared<Member>());
+    member->node = node;
+    member->route = route;
+    member->host = host_id(node.host);
+    if (before != nullptr && before->node.address == node.address) {
+      const std::lock_guard open(before->mutex);
+      member->client = before->client;
+    }
+  }
+  return member;
 }
 
 // Returns the members that the master has not heard from, as long as one of them still answers here.

@@ -14,6 +14,7 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <unordered_map>
 #include <vector>
 
 #include "client/node_client.h"
@@ -168,6 +169,10 @@ class ClusterMap {
 
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
+  using NodeStates = std::unordered_map<uint32_t, const wire::NodeState*>;
+  Members replace_members(const wire::Located& located, const NodeStates& states, uint64_t master);
+  MemberPtr member_for(const wire::ClusterNode& node, const wire::Route& route) const;
+  static uint64_t epoch_of(const MemberPtr& member) { return member->node.epoch; }
   Members unheard(Nanos until);
   void report_unreachable(Member& member);  // REQUIRES: its mutex is held.
   bool any_has_room(uint64_t bytes) const;

@@ -107,21 +107,46 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   const wire::Welcome& welcome = control.welcome();
   auto mapping = welcome.taken_over ? this->mapping(incarnation()) : nullptr;
   if (opened.shares_memory && mapping == nullptr) {
-    auto& passed = control.descriptors();
-    *failure = {
-        .io = Io::kLost,
-        .detail = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2"};
-    if (passed.size() != 2) return false;
-    const auto wake = [maintenance = std::weak_ptr(maintenance_),
-                       session = static_cast<const void*>(this)] {
-      if (const auto alive = maintenance.lock()) alive->wake(session);  // A lease may outlive both.
-    };
-    mapping = Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
-                           &failure->detail);
+    mapping = map_pool(control, failure);
     if (mapping == nullptr) return false;
   }
   *failure = {};
   control.descriptors().clear();
+  std::shared_ptr<NetworkPaths> paths = choose_paths(opened);
+  const std::lock_guard lock(mutex_);
+  master_.store(welcome.master);  // Who sees the handshake as done must see these too.
+  wire_version_.store(control.version());
+  if (!welcome.taken_over) begin_incarnation(opened, std::move(paths));
+  current_.mapping = std::move(mapping);
+  current_.session = welcome.session;
+  current_.epoch = welcome.epoch;
+  current_.address = opened.address;
+  pool_bytes_.store(welcome.pool_bytes);
+  view_bytes_max_.store(welcome.view_bytes_max);
+  control_ = std::move(opened.control);
+  health_.on_handshake();
+  return true;
+}
+
+// Maps the pool whose descriptors the node has passed. Returns null, with `failure`, if it cannot.
+std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) {
+  const wire::Welcome& welcome = control.welcome();
+  auto& passed = control.descriptors();
+  *failure = {.io = Io::kLost,
+              .detail = "the node passed " + std::to_string(passed.size()) + " descriptors, not 2"};
+  if (passed.size() != 2) return nullptr;
+  const auto wake = [maintenance = std::weak_ptr(maintenance_),
+                     session = static_cast<const void*>(this)] {
+    if (const auto alive = maintenance.lock()) alive->wake(session);  // A lease may outlive both.
+  };
+  return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
+                      &failure->detail);
+}
+
+// Returns the TCP paths to the node, or null if there is only one way to reach it.
+std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened) {
+  Link& control = *opened.control;
+  const wire::Welcome& welcome = control.welcome();
   std::shared_ptr<NetworkPaths> paths;
   // With one address there is a choice only if the user has made one.
   const bool is_remote = !opened.address.local();
@@ -134,40 +159,33 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
     control.take_path(paths->first(), paths->number(paths->first()));
   }
   warn_of_nics(options_.address.text(), paths.get(), opened.remote_memory.get(), has_choice);
-  const std::lock_guard lock(mutex_);
-  master_.store(welcome.master);  // Who sees the handshake as done must see these too.
-  wire_version_.store(control.version());
-  if (!welcome.taken_over) {
-    const bool expected =
-        shares_memory_.exchange(opened.shares_memory) ||
-        (!handshake_done() && options_.on_this_host && options_.path == PathKind::kAuto &&
-         !welcome.socket.empty() && wire::tenant_in(options_.token.get().current).empty());
-    if (expected && !opened.shares_memory) {
-      add_notice("warning",
-                 options_.address.text() +
-                     ": its memory is not shared, and blocks go over TCP: " + opened.reason);
-    }
-    current_.warned_of_socket = false;
-    current_.reason = opened.shares_memory ? "" : opened.reason;
-    incarnation_.fetch_add(1);
-    version_.store(welcome.namespace_version);
-    retire_mapping();
-    current_.remote_memory.swap(
-        opened.remote_memory);  // The old one's probes are waited for without the lock.
-    current_.paths = std::move(paths);
-    if (current_.paths != nullptr) wake_maintenance();
-    paths_.forget_session();
-    pool_.close_idle();
+  return paths;
+}
+
+// Drops what belonged to the previous session, which the node has not taken over.
+// REQUIRES: mutex_ is held.
+void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPaths> paths) {
+  const wire::Welcome& welcome = opened.control->welcome();
+  const bool expected =
+      shares_memory_.exchange(opened.shares_memory) ||
+      (!handshake_done() && options_.on_this_host && options_.path == PathKind::kAuto &&
+       !welcome.socket.empty() && wire::tenant_in(options_.token.get().current).empty());
+  if (expected && !opened.shares_memory) {
+    add_notice("warning",
+               options_.address.text() +
+                   ": its memory is not shared, and blocks go over TCP: " + opened.reason);
   }
-  current_.mapping = std::move(mapping);
-  current_.session = welcome.session;
-  current_.epoch = welcome.epoch;
-  current_.address = opened.address;
-  pool_bytes_.store(welcome.pool_bytes);
-  view_bytes_max_.store(welcome.view_bytes_max);
-  control_ = std::move(opened.control);
-  health_.on_handshake();
-  return true;
+  current_.warned_of_socket = false;
+  current_.reason = opened.shares_memory ? "" : opened.reason;
+  incarnation_.fetch_add(1);
+  version_.store(welcome.namespace_version);
+  retire_mapping();
+  current_.remote_memory.swap(
+      opened.remote_memory);  // The old one's probes are waited for without the lock.
+  current_.paths = std::move(paths);
+  if (current_.paths != nullptr) wake_maintenance();
+  paths_.forget_session();
+  pool_.close_idle();
 }
 
 // One thread connects, and the others wait for its result.

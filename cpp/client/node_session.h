@@ -123,6 +123,9 @@ class NodeSession {
       : options_(options), maintenance_(std::move(maintenance)) {}
   Home home() const;
   bool install(Handshake opened, Failure* failure);
+  std::shared_ptr<Mapping> map_pool(Link& control, Failure* failure);
+  std::shared_ptr<NetworkPaths> choose_paths(const Handshake& opened);
+  void begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPaths> paths);
   bool ensure_session(const Deadline& wait, Io* failed);
   Connection open_connection(const Deadline& wait, Failure* failure, std::optional<size_t> path);
   Connection take(const Deadline& wait, Io* failed, bool check, std::optional<size_t> path);

@@ -11,6 +11,7 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <span>
 #include <string>
 #include <vector>
@@ -119,6 +120,8 @@ class Disks {
   bool any_other_on(const Regions& disk) const;
   void report_to_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
   void keep_stale_marks();
+  void note_peers(const std::set<std::string>& known,
+                  const std::vector<std::optional<JournalTable>>& heads);
 
   const std::shared_ptr<DisksCommon> common_ = std::make_shared<DisksCommon>();
   std::vector<std::unique_ptr<Regions>> disks_;

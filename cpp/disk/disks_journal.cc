@@ -34,6 +34,16 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
+// Passes a journal's namespace versions to `space`, and collects the other disks that it names.
+void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
+                             std::set<std::string>* peers, std::set<std::string>* stale) {
+  for (const auto& [key, value] : journal) {
+    if (key[0] == 'v') space(key.substr(1), static_cast<uint32_t>(journal_number(journal, key)));
+    if (key[0] == 'p') peers->insert(key);
+    if (key[0] == 'p' && value == journal_text(kStale)) stale->insert(key);
+  }
+}
+
 }  // namespace
 
 void Disks::note_version(const std::string& digest, const std::atomic<uint32_t>& version) {
@@ -108,13 +118,7 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const DiskFile& file = disks_[i]->file();
     if (!heads[i]) absent.insert(peer_key(file.id()));
     if (file.found().file != 0) absent.insert(peer_key(file.found().id));
-    if (journals[i] == nullptr) continue;
-    for (const auto& [key, value] : *journals[i]) {
-      if (key[0] == 'v')
-        space(key.substr(1), static_cast<uint32_t>(journal_number(*journals[i], key)));
-      if (key[0] == 'p') absent.insert(key);
-      if (key[0] == 'p' && value == journal_text(kStale)) stale.insert(key);
-    }
+    if (journals[i] != nullptr) read_versions_and_peers(*journals[i], space, &absent, &stale);
   }
   for (size_t i = 0; i < size(); ++i) {
     Regions& disk = *disks_[i];
@@ -130,8 +134,15 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     }
     runs_.try_emplace(i, disk, outcomes[i].journal ? journals[i] : nullptr);
   }
+  note_peers(absent, heads);
+  return outcomes;
+}
+
+// Each journal records the other disks: those that start now as current, and the rest as stale.
+void Disks::note_peers(const std::set<std::string>& known,
+                       const std::vector<std::optional<JournalTable>>& heads) {
   JournalTable peers;
-  for (const std::string& key : absent) peers[key] = journal_text(kStale);
+  for (const std::string& key : known) peers[key] = journal_text(kStale);
   for (const auto& disk : disks_) {
     if (heads[disk->number()]) peers[peer_key(disk->file().id())] = journal_text(kCurrent);
   }
@@ -140,7 +151,6 @@ std::vector<Disks::Restoring> Disks::begin_restore(
       if (key != peer_key(disk->file().id())) disk->note(key, value);
     }
   }
-  return outcomes;
 }
 
 }  // namespace kvstore

@@ -165,6 +165,24 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
                                                bool settled, Nanos now) {
   if (!member.state.load.known) return {};
   MemberCopies& copies = member.copies;
+  note_progress(member, delta, now);
+  wire::CopyInstructions instructions = take_instructions(member);
+  if (copies.scan.pass != Pass::kNone && delta.scan == copies.scan.number) {
+    take_offers(member, delta, now, &instructions);
+    if (delta.scan_ends) end_scan(member, now);
+  }
+  if (settled && member.is_source()) take_hot(member, delta.hot);
+  const bool may_order = member.is_source() && (settled || member.drains());
+  if (may_order) order_queued(member, now);
+  if (member.is_source()) begin_scan(member, delta.dry_run, settled, now);
+  add_next_work(member, may_order, &instructions);
+  if (copies.dry_run.number == delta.dry_run) instructions.dry_run = copies.dry_run;
+  return instructions;
+}
+
+// Records what the node reports of its drain, its finished orders and its blocks in use.
+void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, Nanos now) {
+  MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
   note_drain(member, delta);
   if (member.is_destination() && !was_destination && !copies.resumes) on_destination(member);
@@ -175,50 +193,45 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
     copies.scan_due = std::min(copies.scan_due, now + timing.master.rescan_max);
     copies.repair_due = true;
   }
-  wire::CopyInstructions plan = take_instructions(member);
-  if (copies.scan.pass != Pass::kNone && delta.scan == copies.scan.number) {
-    take_offers(member, delta, now, &plan);
-    if (delta.scan_ends) end_scan(member, now);
-  }
-  if (settled && member.is_source()) take_hot(member, delta.hot);
-  const bool may_plan = member.is_source() && (settled || member.drains());
-  if (may_plan) order_queued(member, now);
-  if (member.is_source()) begin_scan(member, delta.dry_run, settled, now);
+}
 
+// Adds the replica scan and the orders that the node is to work on next.
+void CopyScheduler::add_next_work(Member& member, bool may_order,
+                                  wire::CopyInstructions* instructions) {
+  const MemberCopies& copies = member.copies;
   const Pass pass = copies.scan.pass;
-  plan.scan = pass == Pass::kNone ? 0 : copies.scan.number;
-  plan.counts = true;
-  plan.scans_all = pass == Pass::kDryRun;
-  plan.wants_offers = pass != Pass::kNone && may_plan &&
-                      (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
-  plan.busy = !orders_.empty() || pass != Pass::kNone ||
-              (may_plan && !copies.queue.blocks.empty()) || is_drain_running(&member);
-  plan.orders = std::exchange(member.orders.unsent, {});
-  plan.drain = member.drains() ? copies.drain.progress
-                               : wire::DrainProgress{.left = copies.num_under_replicated};
-  if (copies.dry_run.number == delta.dry_run) plan.dry_run = copies.dry_run;
-  return plan;
+  instructions->scan = pass == Pass::kNone ? 0 : copies.scan.number;
+  instructions->counts = true;
+  instructions->scans_all = pass == Pass::kDryRun;
+  instructions->wants_offers =
+      pass != Pass::kNone && may_order &&
+      (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
+  instructions->busy = !orders_.empty() || pass != Pass::kNone ||
+                       (may_order && !copies.queue.blocks.empty()) || is_drain_running(&member);
+  instructions->orders = std::exchange(member.orders.unsent, {});
+  instructions->drain = member.drains() ? copies.drain.progress
+                                        : wire::DrainProgress{.left = copies.num_under_replicated};
 }
 
 wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDelta& delta) {
   if (!member.state.load.known) return {};
   note_drain(member, delta);
   take_uses(member, delta, std::nullopt);
-  wire::CopyInstructions plan = take_instructions(member);
-  plan.orders = member.orders.unsent;
-  std::erase_if(plan.orders,
+  wire::CopyInstructions instructions = take_instructions(member);
+  instructions.orders = member.orders.unsent;
+  std::erase_if(instructions.orders,
                 [](const auto& order) { return order.reason != CopyReason::kRequest; });
   // Only the leader hears what has become of orders.
   if (member.orders.keys_in > 0) orders_.fail_all_to(member);
   member.copies.queue = {};
-  return plan;
+  return instructions;
 }
 
 wire::CopyInstructions CopyScheduler::take_instructions(Member& member) const {
-  wire::CopyInstructions plan;
-  plan.used = std::exchange(member.copies.used_elsewhere, {});
-  plan.eviction_age_min = eviction_age_min_;
-  return plan;
+  wire::CopyInstructions instructions;
+  instructions.used = std::exchange(member.copies.used_elsewhere, {});
+  instructions.eviction_age_min = eviction_age_min_;
+  return instructions;
 }
 
 // A stop after an operator's drain is a new drain, which must not copy the same blocks again.

@@ -82,6 +82,8 @@ class CopyScheduler {
   void take_uses(Member& member, const wire::CopyDelta& delta, std::optional<Nanos> repairs_at);
   void take_hot(Member& member, const std::vector<wire::HotBlock>& hot);
   wire::CopyInstructions take_instructions(Member& member) const;
+  void note_progress(Member& member, const wire::CopyDelta& delta, Nanos now);
+  void add_next_work(Member& member, bool may_order, wire::CopyInstructions* instructions);
 
   bool count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                               const Replicas& replicas);
@@ -92,7 +94,7 @@ class CopyScheduler {
   // ---- replica_scans.cc
   void begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now);
   void take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
-                   wire::CopyInstructions* plan);
+                   wire::CopyInstructions* instructions);
   void end_scan(Member& member, Nanos now);
   void end_drain_count(Member& member, Nanos now);
   Nanos oldest_age_kept(const Member& without) const;

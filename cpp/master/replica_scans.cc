@@ -53,7 +53,7 @@ Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
 }
 
 void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
-                                wire::CopyInstructions* plan) {
+                                wire::CopyInstructions* instructions) {
   MemberCopies& copies = member.copies;
   const Pass pass = copies.scan.pass;
   wire::DryRun& count = copies.scan.count;
@@ -74,7 +74,7 @@ void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Na
     const auto elsewhere = std::ranges::count_if(all[i].holders, [&](const Member* holder) {
       return holder != &member && !holder->node.suspect && !holder->drains();
     });
-    if (pass == Pass::kDrainCount) plan->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
+    if (pass == Pass::kDrainCount) instructions->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
     if (!all[i].has(member)) continue;  // It has gone since the node has listed it.
     const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
     ++count.blocks;

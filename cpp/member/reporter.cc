@@ -167,10 +167,7 @@ void Reporter::begin_round(Nanos now) {
   // An order is done only once its blocks are reported, so the delta is taken first and sent last.
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
-  const auto durable = std::ranges::partition(
-      sent.unacknowledged, [&](uint64_t name) { return !agent_.restoration.is_durable(name); });
-  std::vector<uint64_t> applied(durable.begin(), durable.end());
-  sent.unacknowledged.erase(durable.begin(), durable.end());
+  std::vector<uint64_t> applied = take_durable_removals();
   // The round after the last restored block's is the first to say that all are reported.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
@@ -180,17 +177,9 @@ void Reporter::begin_round(Nanos now) {
   was_restoring_ |= restart.restoring && sent.resyncs;
   if (now - counted_at_ > timing.member.heartbeat) count(now);
   const bool urgent = sent.version >= 2 && uses_are_urgent();
-  const bool due = urgent ||
-                   now - replied_at_ >
-                       (sent.version >= 2 ? timing.member.orders_poll : timing.member.heartbeat) ||
-                   agent_.orders.busy(index_) || delta.drain != drain_reported_ ||
-                   !delta.done.empty() || !delta.hot.empty() || delta.scan != 0 ||
-                   (sent.version >= 4 && (!delta.used.empty() || delta.uses_lost)) ||
-                   !applied.empty() || node_.stale_mark().is_pending();
+  const bool due = urgent || !applied.empty() || is_report_due(now);
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
-  std::vector<wire::Prompt> prompts;
-  if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
-  if (sent.version < 4) std::erase_if(prompts, std::mem_fn(&wire::Prompt::extends));
+  std::vector<wire::Prompt> prompts = take_prompts();
   if (changes.empty() && namespaces.empty() && prompts.empty() && !due) return;
 
   sent.unsent = messages_of(changes);
@@ -209,6 +198,36 @@ void Reporter::begin_round(Nanos now) {
   first.matches = agent_.matches.take(index_, now);
   if (!sent.resyncs) sent.unsent.back().copies = std::move(sent.delta);
   sent.unsent.back().applied = std::move(applied);
+}
+
+// Returns the missed removals that this node has applied, and that a crash can no longer undo.
+std::vector<uint64_t> Reporter::take_durable_removals() {
+  auto& waiting = connection_.unacknowledged;
+  const auto durable = std::ranges::partition(
+      waiting, [&](uint64_t name) { return !agent_.restoration.is_durable(name); });
+  std::vector<uint64_t> applied(durable.begin(), durable.end());
+  waiting.erase(durable.begin(), durable.end());
+  return applied;
+}
+
+// Returns true if the master needs a report although no block has come or gone.
+bool Reporter::is_report_due(Nanos now) const {
+  const wire::CopyDelta& delta = connection_.delta;
+  const Nanos interval =
+      connection_.version >= 2 ? timing.member.orders_poll : timing.member.heartbeat;
+  const bool has_copy_results = delta.drain != drain_reported_ || !delta.done.empty() ||
+                                !delta.hot.empty() || delta.scan != 0;
+  const bool has_uses = connection_.version >= 4 && (!delta.used.empty() || delta.uses_lost);
+  return now - replied_at_ > interval || agent_.orders.busy(index_) || has_copy_results ||
+         has_uses || node_.stale_mark().is_pending();
+}
+
+// Only the leader gets the prompts that the standbys have matched.
+std::vector<wire::Prompt> Reporter::take_prompts() {
+  std::vector<wire::Prompt> prompts;
+  if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
+  if (connection_.version < 4) std::erase_if(prompts, std::mem_fn(&wire::Prompt::extends));
+  return prompts;
 }
 
 void Reporter::describe(wire::Report* report, Nanos now) const {

@@ -58,6 +58,9 @@ class Reporter {
   };
   bool takes_plans() const;
   void begin_round(Nanos now);
+  std::vector<uint64_t> take_durable_removals();
+  bool is_report_due(Nanos now) const;
+  std::vector<wire::Prompt> take_prompts();
   void describe(wire::Report* report, Nanos now) const;
   void count(Nanos now);
   bool uses_are_urgent();

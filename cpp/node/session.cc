@@ -13,12 +13,7 @@ Session::~Session() { end(); }
 std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos now) {
   auto batch = std::make_shared<GrantBatch>();
   batch->id = request.attempt == Id{} ? Id{limits_.random(), limits_.random()} : request.attempt;
-  {
-    const std::lock_guard lock(mutex_);
-    if (std::ranges::find(given_up_, batch->id) != given_up_.end() ||
-        grants_.contains(batch->id.high) || !reserving_.insert(batch->id.high).second)
-      return nullptr;
-  }
+  if (!begin_attempt(batch->id)) return nullptr;
   batch->version = request.version;
   batch->part_bytes = part_bytes_;
   batch->replicas = std::max<uint8_t>(1, request.replicas);
@@ -28,18 +23,54 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   // The whole chain is touched, the part the engine already had included, the head as the youngest:
   // a parent never becomes older than its child. From the head down, so that this holds at every
   // moment too. Of a long head only the last block is; its chain's stamp stands for the rest.
-  std::optional<RegisteredPrefix> named;
+  std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), head = keys.first(request.skip - left_out);
   batch->skipped_depth = request.omitted + left_out;
   if (request.has_long_prefix()) {
-    named = resume_chain(request, now);
-    batch->parent_held = blocks_.chains.add(*named, blocks_.stripes.name(head[0], space_),
+    registered = resume_chain(request, now);
+    batch->parent_held = blocks_.chains.add(*registered, blocks_.stripes.name(head[0], space_),
                                             batch->skipped_depth, false);
   } else {
     batch->parent_held = touch_prefix(head, batch->skipped_depth, number);
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
+  const size_t count = request.keys.size() - request.skip;
+  describe_items(request, registered ? registered->batch : number, batch.get());
+  if (stuck_bytes(now) <= limits_.stuck_bytes_max) {
+    blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch.get());
+    grant_items(*batch, request.chain, false);
+  }
+  const bool lacks_room = batch->lacks_room(), is_stale = registered && registered->batch < number;
+  if (lacks_room || blocks_.planned.on()) {
+    const bool whole = registered && lacks_room;
+    const KeySpan skipped = whole ? KeySpan(registered->keys) : head;
+    batch->skipped.reserve(skipped.size() + count);  // for begin_grace()
+    batch->skipped.assign(skipped.begin(), skipped.end());
+    if (whole) batch->skipped_depth = registered->depths.front();
+  }
+  if (registered) {
+    for (size_t i = 0; i < count; ++i) {
+      RegisteredPrefixes::append(*registered, batch->items[i].key,
+                                 request.omitted + request.skip + i,
+                                 batch->statuses[i] <= Status::kExists);
+    }
+    blocks_.chains.keep(space_, std::move(*registered), now);
+  }
+  finish_attempt(batch);
+  if (lacks_room && is_stale) reserve_more(*batch, true, now);
+  return batch;
+}
+
+// Returns false if this attempt was aborted before it arrived, or has arrived twice.
+bool Session::begin_attempt(const Id& attempt) {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::find(given_up_, attempt) == given_up_.end() &&
+         !grants_.contains(attempt.high) && reserving_.insert(attempt.high).second;
+}
+
+// Adds an item without a slot for each new block, last used at the batch clock's time `used_at`.
+void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const {
   const size_t count = request.keys.size() - request.skip;
   batch->items.resize(count);
   batch->statuses.assign(count, Status::kOutOfSpace);
@@ -48,39 +79,20 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
     GrantBatch::Item& item = batch->items[i];
     item.key = request.keys[depth];
     item.length = request.lengths[i];
-    item.stamp =
-        make_stamp(named ? named->batch : number, request.chain ? request.omitted + depth : 0);
+    item.stamp = make_stamp(used_at, request.chain ? request.omitted + depth : 0);
     item.parts.resize((item.length + part_bytes_ - 1) / part_bytes_);
     if (!request.texts.empty()) item.text = request.texts[depth];
   }
-  if (stuck_bytes(now) <= limits_.stuck_bytes_max) {
-    blocks_.reserve_free(request.keys.subspan(request.skip), request.lengths, space_, batch.get());
-    grant_items(*batch, request.chain, false);
-  }
-  const bool lacks_room = batch->lacks_room(), is_stale = named && named->batch < number;
-  if (lacks_room || blocks_.planned.on()) {
-    const bool whole = named && lacks_room;
-    const KeySpan skipped = whole ? KeySpan(named->keys) : head;
-    batch->skipped.reserve(skipped.size() + count);  // for begin_grace()
-    batch->skipped.assign(skipped.begin(), skipped.end());
-    if (whole) batch->skipped_depth = named->depths.front();
-  }
-  if (named) {
-    for (size_t i = 0; i < count; ++i) {
-      RegisteredPrefixes::append(*named, batch->items[i].key, request.omitted + request.skip + i,
-                                 batch->statuses[i] <= Status::kExists);
-    }
-    blocks_.chains.keep(space_, std::move(*named), now);
-  }
-  std::unique_lock lock(mutex_);
+}
+
+// Records the grants, or frees them if the attempt or the session has ended meanwhile.
+void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
+  const std::lock_guard lock(mutex_);
   if (reserving_.erase(batch->id.high) == 0 || over_) {
     give_up(*batch);
   } else {
     grants_.emplace(batch->id.high, batch);
   }
-  lock.unlock();
-  if (lacks_room && is_stale) reserve_more(*batch, true, now);
-  return batch;
 }
 
 // Returns whether its last block is held.
@@ -554,8 +566,9 @@ void Session::end_all() {
 bool Session::end_all_if_idle() {
   {
     const std::lock_guard lock(mutex_);
-    const bool views = std::ranges::any_of(
-        leases_, [](const auto& named) { return named.second->kind == LeaseKind::kView; });
+    const bool views = std::ranges::any_of(leases_, [](const auto& registered) {
+      return registered.second->kind == LeaseKind::kView;
+    });
     if (views || !grants_.empty() || !pins_.empty()) return false;
     over_ = true;
   }

@@ -153,6 +153,9 @@ class Session {
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool touch_prefix(KeySpan head, size_t first_depth, uint64_t number);
   RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
+  bool begin_attempt(const Id& attempt);
+  void describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const;
+  void finish_attempt(const std::shared_ptr<GrantBatch>& batch);
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
   void begin_grace(GrantBatch& batch, std::span<const Status> results);

@@ -103,61 +103,101 @@ def run_node(
         if holder and claimed:
             if_start_fails.callback(node.begin_keeping_pool)
         addresses = server.addresses()[: len(options.listen)]  # the socket comes last
-        fields = {
-            "address": ",".join(addresses) or "none",
-            "socket": path or "none",
-            "dram": options.memory.dram,
-            "pages": node.pages(),
-            "numa": node.numa(),
-            "policy": options.memory.policy,
-            **_about_ssd(node, options.memory),
-            "token": "yes" if file else "no",
-            "epoch": f"{server.epoch():016x}",
-            "pid": os.getpid(),
-        }
-        log.write("info", "listening", fields)
-        figures = _core.Store(node, OWN_NAMESPACE, 1)  # to ask the node by, as a client does
-        watched = options.memory.ssd_folders if options.in_cluster else ()
-        with (
-            watching_space(watched, server.set_disks_full),
-            serving(
-                options.metrics,
-                lambda: _figures(server, figures, options.in_cluster),
-                lambda: node.failure() or (server.why_unready() if options.in_cluster else ""),
-                log=log,
-            ) as page,
-        ):
-            if page is not None:
-                log.write("info", "metrics", {"page": f"http://{page}/metrics"})
+        _log_listening(node, server, options, addresses, path, log)
+        with _monitoring(node, server, options, log):
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
-            if options.master is not None:
-                server.report_to(
-                    options.master,
-                    token.native,
-                    next(iter(options.advertised), ""),
-                    options.copy_rate_bytes,
-                    options.hot_fraction,
-                )
+            _join_masters(server, token, options)
             if_start_fails.pop_all()
             if not until_eof:  # Such a node is a child of another program, whose unit this is.
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        figures.close()
         # The pool may have the blocks of an outdated disk, so it is neither kept nor drained.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
-        then = {} if journal is None else {"then": "memory is written to the SSD"}
         if holder:
-            then = {"then": "the pool is kept for the next process"}
             node.begin_keeping_pool()
-        log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
+        _log_stopping(reason, options, log, keeps_pool=bool(holder), has_ssd=journal is not None)
         drains = holder is None and not outdated
         in_time = _stop(server, journal, log, signals, options, path, drains=drains)
         if holder:
             _hand_over(node, holder, options, log)
-        level = "info" if in_time else "warning"
-        log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
+        _log_stopped(server, log, in_time=in_time)
+    _raise_if_failed(node, outdated)
+    return EXIT_STOPPED
+
+
+def _log_listening(
+    node: _core.Node,
+    server: _core.Server,
+    options: NodeOptions,
+    addresses: list[str],
+    path: str,
+    log: Log,
+) -> None:
+    fields = {
+        "address": ",".join(addresses) or "none",
+        "socket": path or "none",
+        "dram": options.memory.dram,
+        "pages": node.pages(),
+        "numa": node.numa(),
+        "policy": options.memory.policy,
+        **_about_ssd(node, options.memory),
+        "token": "no" if options.token_file is None else "yes",
+        "epoch": f"{server.epoch():016x}",
+        "pid": os.getpid(),
+    }
+    log.write("info", "listening", fields)
+
+
+@contextmanager
+def _monitoring(
+    node: _core.Node, server: _core.Server, options: NodeOptions, log: Log
+) -> Iterator[None]:
+    """Serves the metrics and the readiness probe, and watches the disks' free space."""
+    figures = _core.Store(node, OWN_NAMESPACE, 1)  # The metrics ask the node as a client does.
+    watched = options.memory.ssd_folders if options.in_cluster else ()
+    with (
+        watching_space(watched, server.set_disks_full),
+        serving(
+            options.metrics,
+            lambda: _figures(server, figures, options.in_cluster),
+            lambda: node.failure() or (server.why_unready() if options.in_cluster else ""),
+            log=log,
+        ) as page,
+    ):
+        if page is not None:
+            log.write("info", "metrics", {"page": f"http://{page}/metrics"})
+        yield
+    figures.close()
+
+
+def _join_masters(server: _core.Server, token: Token, options: NodeOptions) -> None:
+    if options.master is not None:
+        server.report_to(
+            options.master,
+            token.native,
+            next(iter(options.advertised), ""),
+            options.copy_rate_bytes,
+            options.hot_fraction,
+        )
+
+
+def _log_stopping(
+    reason: str, options: NodeOptions, log: Log, *, keeps_pool: bool, has_ssd: bool
+) -> None:
+    then = {"then": "memory is written to the SSD"} if has_ssd else {}
+    if keeps_pool:
+        then = {"then": "the pool is kept for the next process"}
+    log.write("info", "stopping", {"reason": reason, "within_s": options.stop_s, **then})
+
+
+def _log_stopped(server: _core.Server, log: Log, *, in_time: bool) -> None:
+    level = "info" if in_time else "warning"
+    log.write(level, "stopped", {"in_time": "yes" if in_time else "no", **server.counts()})
+
+
+def _raise_if_failed(node: _core.Node, outdated: list[str]) -> None:
     if outdated:
         raise DiskUnavailable(
             f"{', '.join(outdated)}: another copy of this SSD folder has served in the cluster "
@@ -166,7 +206,6 @@ def run_node(
         )
     if failure := node.failure():
         raise NotEnoughMemory(f"the pool could not be populated: {failure}")
-    return EXIT_STOPPED
 
 
 def _set_oom_score(adjustment: int, log: Log) -> None:

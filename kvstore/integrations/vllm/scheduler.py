@@ -193,10 +193,7 @@ class Scheduler:
         """Further tokens that the store has, and whether they come in the background. None: vLLM
         shall ask again in the next step.
         """
-        in_doubt = self._cache_outdated or self._adapters.has_cached()
-        if in_doubt and internals.pool_is_empty(self.block_pool):
-            self._cache_outdated = False
-            self._adapters.on_empty_cache()
+        self._trust_empty_cache()
         if self._link.store is None:
             return None, False
         tracked = self._tracked.get(request.request_id) or self.begin(request)
@@ -219,6 +216,20 @@ class Scheduler:
             tracked.snapshot = self._prompt_hit(tracked)
         if not self._reads:
             return 0, False
+        tokens = self._loadable_tokens(tracked, tracked.match, request, num_computed)
+        return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
+
+    def _trust_empty_cache(self) -> None:
+        """Once vLLM's own cache is empty, it holds no KV of other weights or adapters."""
+        in_doubt = self._cache_outdated or self._adapters.has_cached()
+        if in_doubt and internals.pool_is_empty(self.block_pool):
+            self._cache_outdated = False
+            self._adapters.on_empty_cache()
+
+    def _loadable_tokens(
+        self, tracked: _Tracked, match: hits.Hits, request: Any, num_computed: int
+    ) -> int:
+        """Returns the length of the longest stored prefix from which vLLM can go on, or 0."""
         # vLLM computes the last token of a prompt that is held whole again. A state would count it
         # twice, a window may have lost what it needs, and a step that loads needs work to do.
         # A draft's KV of that token is of the writer's answer.
@@ -228,14 +239,12 @@ class Scheduler:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
         if num_computed or self._lookahead or tokens > limit or tracked.tails:
-            tokens = tracked.match.longest(
-                computed=num_computed, limit=limit, lookahead=self._lookahead
-            )
+            tokens = match.longest(computed=num_computed, limit=limit, lookahead=self._lookahead)
         if not self.rules.is_plain:
-            shared = min(tracked.match.shared_tokens(), self._hit_most(request))
+            shared = min(match.shared_tokens(), self._hit_most(request))
             if shared > max(tokens, num_computed):
                 internals.mark_fork(request, shared)
-        return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
+        return tokens
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
         """Whether KV that did not come from the store may be of other weights or adapter bytes.
