@@ -79,7 +79,7 @@ class ClusterClient final : public Transport {
     return matcher_.match(keys, skip, ranks);
   }
   wire::GroupsMatched match_groups(const wire::MatchGroups& question) override;
-  void client_counters(wire::ClientCounters client_counters) override {
+  void add_client_counters(wire::ClientCounters client_counters) override {
     map_.master().queue_counters(std::move(client_counters), map_.is_cut_off());
   }
   wire::Explained explain(Keys keys, uint16_t ranks) override {

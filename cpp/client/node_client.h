@@ -161,7 +161,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  void client_counters(wire::ClientCounters client_counters) override {
+  void add_client_counters(wire::ClientCounters client_counters) override {
     session_->queue_counters(std::move(client_counters), !session_->answers());
   }
   wire::HitStatsReply hit_stats() override;

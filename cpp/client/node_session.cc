@@ -516,7 +516,7 @@ void NodeSession::send_counters(const Deadline& wait) {
     client_counters.block_tokens = block_tokens.load();
     Exchange exchange(*this, wait);
     if (wire_version() < 4) return true;  // An older server has taken the address.
-    wire::Tallied tallied;
+    wire::CountersAdded tallied;
     if (exchange.ok()) exchange.call(client_counters, &tallied, false);
     return exchange.sent();
   });

@@ -115,8 +115,8 @@ size_t HitStats::count_lookup(Space& space, Keys keys, size_t hits, bool cut_off
   return held - hits;
 }
 
-bool HitStats::client_counters(Space& space, const wire::ClientCounters& client_counters,
-                               Nanos now) {
+bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& client_counters,
+                                   Nanos now) {
   const auto is_valid = [](const wire::Looked& each) { return each.hits <= each.keys.size(); };
   if (client_counters.num_keys() > wire::kCountedKeysMax ||
       !std::ranges::all_of(client_counters.lookups, is_valid))

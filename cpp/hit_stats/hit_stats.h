@@ -51,7 +51,7 @@ class HitStats {
   // The first `hits` of the keys were found, and `on_disk` of these on an SSD.
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
   // Adds what a client has counted. Returns false, and adds nothing, if the tally is malformed.
-  bool client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
+  bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }  // of the counts
   // Says why the first key is missing. With `named_only` it uses only what is known to be of this
   // namespace: a master does not know whose blocks a lost node had.

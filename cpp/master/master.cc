@@ -343,7 +343,7 @@ wire::HitStatsReply Master::read_hit_stats(bool own, Nanos now, const std::strin
   wire::HitStatsReply all{hit_stats.spaces(now, tenant), hit_stats.curve.read(),
                           hit_stats.period(now)};
   if (own) return all;
-  for (wire::HitStatsReply& other : other_masters.demands(now)) {
+  for (wire::HitStatsReply& other : other_masters.hit_stats(now)) {
     HitStats::merge(&all.spaces, std::move(other.spaces));
     all.period = std::max(all.period, other.period);
   }

@@ -75,7 +75,7 @@ class OtherMasters {
       return now - each.second.heard <= timing.master.shared_counts_ttl;
     });
   }
-  std::vector<wire::HitStatsReply> demands(Nanos now) const {  // without their curves
+  std::vector<wire::HitStatsReply> hit_stats(Nanos now) const {  // without their curves
     std::vector<wire::HitStatsReply> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {

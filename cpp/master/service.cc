@@ -205,7 +205,7 @@ class MasterService final : public Service {
       case wire::Type::kClientCounters:
         return with(wire::decode<wire::ClientCounters>(body, header.version),
                     [&](const wire::ClientCounters& message) {
-                      if (!master_->hit_stats.client_counters(*space_, message, now))
+                      if (!master_->hit_stats.add_client_counters(*space_, message, now))
                         return refused("a tally that is none");
                       master_->note_complaints(message.complaints, now);
                       for (wire::Prompt prompt : message.prompts) {
@@ -213,7 +213,7 @@ class MasterService final : public Service {
                         if (master_->evictions.has_nodes())
                           master_->evictions.add(std::move(prompt), now);
                       }
-                      return answer_with(wire::Tallied{});
+                      return answer_with(wire::CountersAdded{});
                     });
       case wire::Type::kHitStats:
       case wire::Type::kRecord:

@@ -235,7 +235,7 @@ Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
 
 bool LocalTransport::add_client_counters(const wire::ClientCounters& client_counters) {
   const Nanos now = monotonic_now();
-  if (!node_->hit_stats().client_counters(*hit_stats_, client_counters, now)) return false;
+  if (!node_->hit_stats().add_client_counters(*hit_stats_, client_counters, now)) return false;
   for (const wire::Prompt& prompt : client_counters.prompts) node_->planner().add(prompt, now);
   return true;
 }

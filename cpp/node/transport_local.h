@@ -104,7 +104,7 @@ class LocalTransport final : public Transport {
   uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
   std::vector<Listed> list() override;
   UsageReport usage() override;
-  void client_counters(wire::ClientCounters client_counters) override {
+  void add_client_counters(wire::ClientCounters client_counters) override {
     add_client_counters(client_counters);
   }
   bool add_client_counters(const wire::ClientCounters& client_counters);  // as HitStats::tally

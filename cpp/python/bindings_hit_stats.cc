@@ -101,14 +101,14 @@ void name_prompt(Store& store, const py::buffer& keys, uint32_t skip, bool exten
   const Store::Call call(store);
   wire::ClientCounters client_counters;
   client_counters.prompts.push_back({to_keys(keys), false, skip, extends, needs_tail});
-  without_gil_if(true, [&] { call.current().client_counters(std::move(client_counters)); });
+  without_gil_if(true, [&] { call.current().add_client_counters(std::move(client_counters)); });
 }
 
 void count_prompts(Store& store, uint64_t engine, uint64_t loaded, uint64_t computed) {
   const Store::Call call(store);
   wire::ClientCounters client_counters;
   client_counters.prompt_tokens = {engine, loaded, computed};
-  without_gil_if(true, [&] { call.current().client_counters(std::move(client_counters)); });
+  without_gil_if(true, [&] { call.current().add_client_counters(std::move(client_counters)); });
 }
 
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {

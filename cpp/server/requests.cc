@@ -254,7 +254,7 @@ Outcome match_groups(const RequestContext& context, const wire::MatchGroups& mes
 }
 
 Outcome client_counters(const RequestContext& context, const wire::ClientCounters& message) {
-  return context.store->add_client_counters(message) ? answer_with(wire::Tallied{})
+  return context.store->add_client_counters(message) ? answer_with(wire::CountersAdded{})
                                                      : refused("a tally that is none");
 }
 

@@ -66,7 +66,7 @@ void ReadCounts::looked_up(Keys keys, Statuses statuses, bool chain, bool were_r
   looked.hits = static_cast<uint32_t>(looked.keys.size());
   looked.keys.insert(looked.keys.end(), missed.begin(), missed.end());
   if (!were_read) matched(looked.keys, looked.hits);
-  store_.client_counters(std::move(client_counters));
+  store_.add_client_counters(std::move(client_counters));
 }
 
 void ReadCounts::read(Keys keys, Statuses statuses) {
@@ -110,7 +110,7 @@ void ReadCounts::add_unread(Unread cause, uint64_t blocks) {
 }
 
 void ReadCounts::report(const wire::UnreadBlocks& unread) {
-  if (unread != wire::UnreadBlocks{}) store_.client_counters({{}, unread});
+  if (unread != wire::UnreadBlocks{}) store_.add_client_counters({{}, unread});
 }
 
 }  // namespace kvstore

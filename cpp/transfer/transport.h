@@ -292,7 +292,7 @@ class KeyCalls {
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
   // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
-  virtual void client_counters(wire::ClientCounters client_counters) = 0;
+  virtual void add_client_counters(wire::ClientCounters client_counters) = 0;
   // Says where the leading run ends, and why. Unlike a match, it is not counted.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last

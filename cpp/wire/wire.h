@@ -126,7 +126,7 @@ enum class Type : uint16_t {
   kMatchGroups,
   kGroupsMatched,
   kClientCounters,
-  kTallied,
+  kCountersAdded,
   kProbe,
   kProbed,
 };

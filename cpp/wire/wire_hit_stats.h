@@ -107,7 +107,7 @@ struct ClientCounters {
     return keys;
   }
 };
-using Tallied = Bare<Type::kTallied>;
+using CountersAdded = Bare<Type::kCountersAdded>;
 
 // One namespace's counts during the last `period`.
 struct RecentHitStats {

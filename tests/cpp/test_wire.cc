@@ -28,7 +28,7 @@ using Messages =
                Called, Ping, Sever, Severed, Put, Leave, Left, Reach, Reached, Fetch, Fetched,
                Sessions, SessionsAre, Explain, Explained, AskHitStats, HitStatsReply, Record,
                Recorded, Watch, Watched, Defer, Deferred, Chain, Chained, MatchGroups,
-               GroupsMatched, ClientCounters, Tallied, Probe, Probed>;
+               GroupsMatched, ClientCounters, CountersAdded, Probe, Probed>;
 static_assert(std::tuple_size_v<Messages> == kTypesEnd - 1);
 
 template <class Use>
