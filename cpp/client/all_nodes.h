@@ -20,7 +20,7 @@ class AllNodes {
 
   // ---- the steps of an upsert
   struct Look {
-    Upsert::View view;
+    UpsertView view;
     uint64_t list = 0;  // It is another for each list of nodes.
   };
   Look look(KeySpan keys);

@@ -1,5 +1,4 @@
-// A client's decisions in an upsert of Mooncake's API, on a store whose blocks are immutable. It is
-// a step machine: the caller does what step() names for items(), and reports the result.
+// This file has the steps of an upsert of Mooncake's API, on a store whose blocks are immutable.
 //
 //   look → check → remove at every member → put → compare the nodes' values; again after a dispute
 //
@@ -9,97 +8,85 @@
 // may come back with the other writer's value.
 // The removal costs a round trip to every node, so the first round leaves it out for new keys in a
 // quiet cluster. Every node must then answer the comparison.
-// Threads: one. No clock or socket in here: `now` is an argument.
+// The I/O and the clock come from an UpsertIo, so that the simulation runs the same steps.
 #pragma once
 
 #include <algorithm>
 #include <functional>
 #include <numeric>
-#include <optional>
 #include <vector>
 
 #include "values/types.h"
 
 namespace kvstore {
 
-class Upsert {
- public:
-  enum class Step : uint8_t {
-    kLook,
-    kCheck,  // It is a removal of no keys, which fails where a real one would.
-    kRemove,
-    kRaiseCounter,  // (values/upsert_counter.h)
-    kPut,
-    kCompare,
-    kPause,
-    kDone,
-    kTimedOut,  // Other writers kept coming between; items() have no value now.
-  };
-  Upsert(size_t items, Nanos timeout, uint64_t seed, Nanos now)
-      : items_(items), pinned_(items), deadline_(later(now, timeout)), random_(seed) {
-    std::iota(items_.begin(), items_.end(), 0);
-  }
-  Step step() const { return step_; }
-  const std::vector<size_t>& items() const { return items_; }
-  bool has_removed() const { return has_removed_; }
-  bool was_pinned(size_t item) const { return pinned_[item]; }  // Its new value keeps that pin.
-
-  struct View {
-    bool any_held = true, quiet = false;  // The second is as in wire::Located.
-    bool needs_counter = false;           // The members are not durable.
-    bool counter_raised = false;          // on this list of nodes
-  };
-  void on_look(const View& view) {
-    view_ = view;
-    const bool first = std::exchange(is_first_, false);
-    if (!first || !view.quiet || view.any_held) {
-      step_ = has_removed_ ? Step::kRemove : Step::kCheck;
-    } else {
-      step_ = view.needs_counter && !view.counter_raised ? Step::kRaiseCounter : Step::kPut;
-    }
-  }
-  void on_checked() { step_ = Step::kRemove; }
-  // These take a flag for each of items(). A dispute is ended by a removal also before giving up.
-  void on_removed(const std::vector<bool>& was_pinned, Nanos now) {
-    for (size_t i = 0; i < was_pinned.size(); ++i)
-      pinned_[items_[i]] = pinned_[items_[i]] || was_pinned[i];
-    const bool again = std::exchange(has_removed_, true);
-    step_ = view_.needs_counter ? Step::kRaiseCounter : Step::kPut;
-    if (again && now >= deadline_) step_ = Step::kTimedOut;
-  }
-  // If the list of nodes has changed since the look, the removal may have missed a node.
-  void on_counter(bool same_list) { step_ = same_list ? Step::kPut : next_round(); }
-  void on_put(std::vector<bool> existed) {
-    existed_ = std::move(existed);
-    step_ = Step::kCompare;
-  }
-  void on_compared(const std::vector<bool>& disputed) {
-    std::vector<size_t> left;
-    for (size_t i = 0; i < items_.size(); ++i) {
-      if (existed_[i] || disputed[i]) left.push_back(items_[i]);
-    }
-    items_ = std::move(left);
-    step_ = items_.empty() ? Step::kDone : next_round();
-  }
-  Nanos take_pause() {  // The next step follows after so long.
-    step_ = Step::kLook;
-    const Nanos most = std::exchange(pause_, std::min(2 * pause_, kPauseMax));
-    return static_cast<Nanos>(mix(++random_) % static_cast<uint64_t>(most));
-  }
-
- private:
-  static constexpr Nanos kPauseMax = 100 * kMillisecond;
-  Step next_round() const { return has_removed_ ? Step::kPause : Step::kLook; }
-
-  Step step_ = Step::kLook;
-  std::vector<size_t> items_;
-  std::vector<bool> pinned_, existed_;
-  const Nanos deadline_;
-  uint64_t random_;
-  Nanos pause_ = 2 * kMillisecond;
-  View view_;
-  bool is_first_ = true, has_removed_ = false;
+struct UpsertView {
+  bool any_held = true;
+  bool quiet = false;           // No repair or drain is copying blocks (wire::Located).
+  bool needs_counter = false;   // The masters do not store the membership.
+  bool counter_raised = false;  // This client has raised the upsert counter on this list of nodes.
 };
+
+// Each call applies to the items that look() was last given, and each vector has one flag for each of
+// them. A call that throws ends the upsert.
+class UpsertIo {
+ public:
+  virtual ~UpsertIo() = default;
+  virtual UpsertView look(const std::vector<size_t>& items) = 0;
+  // Throws if the removal or the put would fail, while the old values are still there.
+  virtual void check() = 0;
+  // Removes the items at every member, and returns which of them had a persistent pin.
+  virtual std::vector<bool> remove() = 0;
+  // Returns false if the list of nodes has changed since look(), so that a node may have been missed.
+  virtual bool raise_counter() = 0;
+  // Stores and pins the new values, and returns which keys another writer had filled meanwhile.
+  virtual std::vector<bool> put(const std::vector<bool>& pinned) = 0;
+  // Returns under which keys two nodes may hold different bytes.
+  virtual std::vector<bool> compare() = 0;
+  virtual void pause(Nanos duration) = 0;
+  virtual Nanos now() = 0;
+};
+
+// Returns the items for which other writers kept coming between until the timeout. Those have no
+// value now, since a conflict is ended by a removal even then.
+inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos timeout,
+                                      uint64_t seed) {
+  constexpr Nanos kPauseMax = 100 * kMillisecond;
+  const Nanos deadline = later(io.now(), timeout);
+  std::vector<size_t> items(num_items);
+  std::iota(items.begin(), items.end(), 0);
+  std::vector<bool> pinned(num_items);
+  const auto put_and_keep_conflicts = [&] {
+    const std::vector<bool> existed = io.put(pinned), differs = io.compare();
+    size_t kept = 0;
+    for (size_t i = 0; i < items.size(); ++i) {
+      if (!existed[i] && !differs[i]) continue;
+      items[kept] = items[i];
+      pinned[kept++] = pinned[i];
+    }
+    items.resize(kept);
+    pinned.resize(kept);
+  };
+
+  UpsertView view = io.look(items);
+  if (view.quiet && !view.any_held) {
+    if (!view.needs_counter || view.counter_raised || io.raise_counter()) put_and_keep_conflicts();
+    if (items.empty()) return items;
+    view = io.look(items);
+  }
+  io.check();
+  Nanos pause = 2 * kMillisecond;
+  for (bool is_retry = false;; is_retry = true) {
+    const std::vector<bool> had_pin = io.remove();
+    for (size_t i = 0; i < had_pin.size(); ++i) pinned[i] = pinned[i] || had_pin[i];
+    if (is_retry && io.now() >= deadline) return items;
+    if (!view.needs_counter || io.raise_counter()) put_and_keep_conflicts();
+    if (items.empty()) return items;
+    io.pause(static_cast<Nanos>(mix(++seed) % static_cast<uint64_t>(pause)));
+    pause = std::min(2 * pause, kPauseMax);
+    view = io.look(items);
+  }
+}
 
 // Raises an upsert counter by `raise_at_all`, which returns the highest value that a node has then.
 // All nodes first get the highest one, since another client may be halfway through.

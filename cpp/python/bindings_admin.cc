@@ -125,39 +125,41 @@ auto on_all_nodes(Store& store, Work&& work) {
   });
 }
 
+// This UpsertIo calls the methods of a Python object (kvstore/integrations/mooncake/upserts.py).
+class PythonUpsertIo final : public UpsertIo {
+ public:
+  explicit PythonUpsertIo(py::handle object) : object_(object) {}
+  UpsertView look(const std::vector<size_t>& items) override {
+    const auto flags = call("look", items).cast<std::array<bool, 4>>();
+    return {flags[0], flags[1], flags[2], flags[3]};
+  }
+  void check() override { call("check"); }
+  std::vector<bool> remove() override { return call("remove").cast<std::vector<bool>>(); }
+  bool raise_counter() override { return call("raise_counter").cast<bool>(); }
+  std::vector<bool> put(const std::vector<bool>& pinned) override {
+    return call("put", pinned).cast<std::vector<bool>>();
+  }
+  std::vector<bool> compare() override { return call("compare").cast<std::vector<bool>>(); }
+  void pause(Nanos duration) override { call("pause", duration); }
+  Nanos now() override { return monotonic_now(); }
+
+ private:
+  // No C++ object owns a reference during the call. An interpreter that exits unwinds its daemon
+  // threads without the GIL, and a destructor would then touch Python's objects.
+  py::object call(const char* method, const auto&... arguments) {
+    PyObject* const tuple = py::make_tuple(arguments...).release().ptr();
+    PyObject* const result = PyObject_CallMethod(object_.ptr(), method, "N", tuple);
+    if (result == nullptr) throw py::error_already_set();
+    return py::reinterpret_steal<py::object>(result);
+  }
+  const py::handle object_;
+};
+
 void bind_upsert(py::module_& m, StoreClass& store) {
-  using enum Upsert::Step;
-  py::enum_<Upsert::Step>(m, "UpsertStep")
-      .value("LOOK", kLook)
-      .value("CHECK", kCheck)
-      .value("REMOVE", kRemove)
-      .value("RAISE_COUNTER", kRaiseCounter)
-      .value("PUT", kPut)
-      .value("COMPARE", kCompare)
-      .value("PAUSE", kPause)
-      .value("DONE", kDone)
-      .value("TIMED_OUT", kTimedOut);
-  py::class_<Upsert>(m, "Upsert")
-      .def(py::init([](size_t items, int64_t timeout_ns) {
-        return Upsert(items, timeout_ns, random_id().high, monotonic_now());
-      }))
-      .def("step", &Upsert::step)
-      .def("items", &Upsert::items)
-      .def("has_removed", &Upsert::has_removed)
-      .def("was_pinned", &Upsert::was_pinned)
-      .def("on_look",
-           [](Upsert& self, bool any_held, bool quiet, bool needs_counter, bool counter_raised) {
-             self.on_look({any_held, quiet, needs_counter, counter_raised});
-           })
-      .def("on_checked", &Upsert::on_checked)
-      .def("on_removed",
-           [](Upsert& self, const std::vector<bool>& was_pinned) {
-             self.on_removed(was_pinned, monotonic_now());
-           })
-      .def("on_counter", &Upsert::on_counter)
-      .def("on_put", &Upsert::on_put)
-      .def("on_compared", &Upsert::on_compared)
-      .def("take_pause_ns", &Upsert::take_pause);
+  m.def("run_upsert", [](py::handle object, size_t num_items, int64_t timeout_ns) {
+    PythonUpsertIo io(object);
+    return run_upsert(io, num_items, timeout_ns, random_id().high);
+  });
   store
       .def("look_at_nodes",
            [](Store& self, const py::buffer& keys) {

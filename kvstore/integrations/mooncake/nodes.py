@@ -29,7 +29,7 @@ class Nodes:
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Returns the arguments of `Upsert.on_look`, and a name for the list of nodes. A single
+        """Returns the fields of an `UpsertView`, and a name for the list of nodes. A single
         node is not asked for the keys, since its put says whether it has them."""
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found

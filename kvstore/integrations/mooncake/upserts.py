@@ -7,6 +7,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from copy import copy
+from itertools import compress
 from typing import Any
 
 import kvstore.integrations.mooncake.values as codes
@@ -14,8 +15,6 @@ from kvstore import _core
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.mooncake.objects import Key, Objects, check_keys, names_of
 from kvstore.integrations.mooncake.values import ReplicateConfig
-
-Step = _core.UpsertStep
 
 
 class Upserts:
@@ -39,50 +38,60 @@ class Upserts:
 
     def _upsert(self, blocks: dict[Key, Any], config: ReplicateConfig) -> dict[Key, int]:
         """Raises KvstoreError."""
-        nodes, upsert = self._objects.nodes(config), _core.Upsert(len(blocks), self._timeout_ns)
-        found: dict[Key, int] = {}
-        reached: int | None = None
-        left = names = list(blocks)
-        keys, items, listed = nodes.keys(left), upsert.items(), 0
-        while (step := upsert.step()) != Step.DONE:
-            if step == Step.LOOK:
-                if len(items := upsert.items()) < len(left):
-                    keys = nodes.keys(left := [names[i] for i in items])
-                view, listed = nodes.look(keys)
-                upsert.on_look(*view)
-            elif step == Step.PUT:
-                pinned = [names[i] for i in items if upsert.has_removed() and upsert.was_pinned(i)]
-                found |= self._insert({name: blocks[name] for name in left}, pinned, config)
-                upsert.on_put([found[name] == codes.EXISTS for name in left])
-            elif step == Step.COMPARE:
-                upsert.on_compared(nodes.disputed(keys, reached))
-            elif step == Step.CHECK:
-                nodes.check([blocks[name] for name in left])
-                upsert.on_checked()
-            elif step == Step.REMOVE:
-                reached, had_pins = self._objects.remove_everywhere(left, nodes)
-                upsert.on_removed(had_pins)
-            elif step == Step.RAISE_COUNTER:
-                upsert.on_counter(nodes.raise_counter(listed))
-            elif step == Step.PAUSE:
-                time.sleep(upsert.take_pause_ns() / 1e9)
-            else:
-                self._objects.warnings.say("upsert", "the keys or the list of nodes kept changing")
-                return found | dict.fromkeys(left, codes.TIMED_OUT)
-        if upsert.has_removed():
-            self._objects.note_upserted(names, nodes)
-        return found
+        io = _UpsertIo(self._objects, blocks, config)
+        if timed_out := _core.run_upsert(io, len(blocks), self._timeout_ns):
+            self._objects.warnings.say("upsert", "the keys or the list of nodes kept changing")
+            return io.results | {io.names[item]: codes.TIMED_OUT for item in timed_out}
+        if io.reached is not None:
+            self._objects.note_upserted(io.names, io.nodes)
+        return io.results
 
-    def _insert(
-        self, blocks: dict[Key, Any], pinned: list[Key], config: ReplicateConfig
-    ) -> dict[Key, int]:
-        """Those of `pinned` keep the hard pin of their old value."""
-        found: dict[Key, int] = {}
-        if pinned and not config.with_hard_pin:
-            with_pin = copy(config)
+
+class _UpsertIo:
+    """Does the I/O of one upsert. `UpsertIo` in cpp/client/upsert.h describes the methods."""
+
+    def __init__(self, objects: Objects, blocks: dict[Key, Any], config: ReplicateConfig) -> None:
+        self._objects, self._blocks, self._config = objects, blocks, config
+        self.nodes = objects.nodes(config)
+        self.names = self._left = list(blocks)
+        self.results: dict[Key, int] = {}
+        self.reached: int | None = None  # This names the nodes that the last removal has reached.
+        self._keys, self._listed = self.nodes.keys(self.names), 0
+
+    def look(self, items: list[int]) -> tuple[bool, bool, bool, bool]:
+        if len(items) < len(self._left):
+            self._left = [self.names[item] for item in items]
+            self._keys = self.nodes.keys(self._left)
+        view, self._listed = self.nodes.look(self._keys)
+        return view
+
+    def check(self) -> None:
+        self.nodes.check([self._blocks[name] for name in self._left])
+
+    def remove(self) -> list[bool]:
+        self.reached, had_pins = self._objects.remove_everywhere(self._left, self.nodes)
+        return had_pins
+
+    def raise_counter(self) -> bool:
+        return self.nodes.raise_counter(self._listed)
+
+    def put(self, pinned: list[bool]) -> list[bool]:
+        others = self._left
+        if any(pinned) and not self._config.with_hard_pin:
+            with_pin = copy(self._config)
             with_pin.with_hard_pin = True
-            found = self._insert({name: blocks.pop(name) for name in pinned}, [], with_pin)
-        if blocks:
-            stored = self._objects.insert(list(blocks), list(blocks.values()), config)
-            found.update(zip(blocks, stored, strict=True))
-        return found
+            self._insert(list(compress(self._left, pinned)), with_pin)
+            others = [name for name, pin in zip(self._left, pinned, strict=True) if not pin]
+        if others:
+            self._insert(others, self._config)
+        return [self.results[name] == codes.EXISTS for name in self._left]
+
+    def compare(self) -> list[bool]:
+        return self.nodes.disputed(self._keys, self.reached)
+
+    def pause(self, duration_ns: int) -> None:
+        time.sleep(duration_ns / 1e9)
+
+    def _insert(self, names: list[Key], config: ReplicateConfig) -> None:
+        stored = self._objects.insert(names, [self._blocks[name] for name in names], config)
+        self.results.update(zip(names, stored, strict=True))

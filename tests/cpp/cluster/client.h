@@ -151,49 +151,63 @@ class Client : public Process {
   // `on_pin` is called before the new value gets the old one's pin, and with the outcome of pin().
   Reach upsert(const BlockKey& key, uint32_t value,
                const std::function<void(std::optional<bool>)>& on_pin) {
-    Upsert upsert(1, kTimeout, cluster_.scheduler.draw(UINT64_MAX), now());
-    Reach reach;
-    for (uint64_t list = 0;;) {
-      switch (upsert.step()) {
-        case Upsert::Step::kLook:
-          if (!settled_list({key})) return {};
-          list = located_.map_version;
-          upsert.on_look({!located_.settled || !located_.runs.at(0).nodes.empty(), located_.quiet,
-                          !located_.durable, raised_on_ == list});
-          reach.unknown.insert(unknown_.begin(), unknown_.end());
-          break;
-        case Upsert::Step::kCheck:
-          if (const Reach check = remove({}); !check.done) return check;
-          upsert.on_checked();
-          break;
-        case Upsert::Step::kRemove:
-          if (!(reach = remove({key})).done) return reach;
-          upsert.on_removed({reach.was_pinned}, now());
-          break;
-        case Upsert::Step::kRaiseCounter:
-          if (!settled_list({}) || (located_.map_version == list && !raise_counter(list)))
-            return {};
-          upsert.on_counter(located_.map_version == list);
-          break;
-        case Upsert::Step::kPut:
-          upsert.on_put({put({key}, value)});
-          if (upsert.was_pinned(0)) on_pin(std::nullopt);
-          if (upsert.was_pinned(0)) on_pin(pin(key));
-          break;
-        case Upsert::Step::kCompare:
-          upsert.on_compared({is_disputed(key, reach.applied_at)});
-          break;
-        case Upsert::Step::kPause:
-          cluster_.scheduler.sleep(upsert.take_pause());
-          break;
-        default:
-          reach.done = upsert.step() == Upsert::Step::kDone;
-          return reach;
-      }
+    OneKeyUpsert io(*this, key, value, on_pin);
+    try {
+      const bool done = run_upsert(io, 1, kTimeout, cluster_.scheduler.draw(UINT64_MAX)).empty();
+      io.reach.done = done;
+      return io.reach;
+    } catch (const Reach& failed) {
+      return failed;
     }
   }
 
  private:
+  // A step that fails throws how far the upsert has reached.
+  struct OneKeyUpsert final : UpsertIo {
+    using OnPin = std::function<void(std::optional<bool>)>;
+    OneKeyUpsert(Client& its_client, const BlockKey& its_key, uint32_t its_value, const OnPin& pins)
+        : client(its_client), key(its_key), value(its_value), on_pin(pins) {}
+    UpsertView look(const std::vector<size_t>&) override {
+      if (!client.settled_list({key})) throw Reach{};
+      const wire::Located& located = client.located_;
+      list = located.map_version;
+      reach.unknown.insert(client.unknown_.begin(), client.unknown_.end());
+      return {!located.settled || !located.runs.at(0).nodes.empty(), located.quiet,
+              !located.durable, client.raised_on_ == list};
+    }
+    void check() override {
+      if (const Reach checked = client.remove({}); !checked.done) throw checked;
+    }
+    std::vector<bool> remove() override {
+      if (!(reach = client.remove({key})).done) throw reach;
+      return {reach.was_pinned};
+    }
+    bool raise_counter() override {
+      if (!client.settled_list({}) ||
+          (client.located_.map_version == list && !client.raise_counter(list)))
+        throw Reach{};
+      return client.located_.map_version == list;
+    }
+    std::vector<bool> put(const std::vector<bool>& pinned) override {
+      const bool existed = client.put({key}, value);
+      if (pinned[0]) {
+        on_pin(std::nullopt);
+        on_pin(client.pin(key));
+      }
+      return {existed};
+    }
+    std::vector<bool> compare() override { return {client.is_disputed(key, reach.applied_at)}; }
+    void pause(Nanos duration) override { client.cluster_.scheduler.sleep(duration); }
+    Nanos now() override { return client.now(); }
+
+    Client& client;
+    const BlockKey key;
+    const uint32_t value;
+    const OnPin& on_pin;
+    Reach reach;
+    uint64_t list = 0;
+  };
+
   static constexpr Nanos kTimeout = 2 * kSecond, kCallTimeout = kSecond / 2;
   using Answers = std::vector<Removal::Answer>;
   using Ledger = PinLedger<std::pair<uint64_t, uint64_t>>;  // A place is an epoch and a connection.
