@@ -1,7 +1,5 @@
 #include "master/service.h"
 
-#include <charconv>
-
 #include "server/replies.h"
 #include "server/requests_hit_stats.h"
 #include "transfer/group_match.h"
@@ -244,8 +242,9 @@ class MasterService final : public Service {
                     [&](wire::Defer message) { return defer(std::move(message)); });
       case wire::Type::kCall:
         return with(wire::decode<wire::Call>(body, header.version), [&](wire::Call message) {
-          return call(std::move(message.request),
-                      [](std::string text) { return reply_with(wire::Called{std::move(text)}); });
+          return call(std::move(message.request), [](Calls::Value text) {
+            return reply_with(wire::Called{std::get<std::string>(std::move(text))});
+          });
         });
       case wire::Type::kReplicate:
         return with(wire::decode<wire::Replicate>(body, header.version),
@@ -290,26 +289,24 @@ class MasterService final : public Service {
       return deferred ? std::optional(reply_with(*deferred)) : std::nullopt;
     });
   }
-  Outcome call(std::string request, Reply (*reply)(std::string)) {
+  Outcome call(Calls::Value request, Reply (*reply)(Calls::Value)) {
     Outcome outcome;
     outcome.again = [master = master_, reply,
                      name = master_->calls.ask(
                          {0, tenant_, digest_, std::move(request)})]() -> std::optional<Reply> {
-      auto text = master->calls.answered(name);
-      return text ? std::optional(reply(std::move(*text))) : std::nullopt;
+      auto answer = master->calls.answered(name);
+      return answer ? std::optional(reply(std::move(*answer))) : std::nullopt;
     };
     return outcome;
   }
-  // Where versions are stored, the Python side answers once this one is: with a number, or why not.
+  // Where versions are stored, the Python side answers once this one is.
   Outcome clear(uint32_t least) {
     if (!master_->leadership.has_state()) {
       const auto version = master_->namespaces.clear(digest_, least);
       return version ? answer_with(wire::Cleared{*version}) : refused("too many namespaces");
     }
-    return call(R"({"do": "clear own", "least": )" + std::to_string(least) + "}", [](std::string
-                                                                                         text) {
-      uint32_t version = 0;
-      std::from_chars(text.data(), text.data() + text.size(), version);
+    return call(least, [](Calls::Value stored) {
+      const uint32_t version = std::get<uint32_t>(stored);
       return version > 0
                  ? reply_with(wire::Cleared{version})
                  : refuse(

@@ -51,9 +51,12 @@ void set_quotas(Master& master, const Quotas& quotas) {
 
 py::list take_calls(Master& master) {
   py::list all;
-  for (const Calls::Call& call : master.calls.take())
+  for (const Calls::Call& call : master.calls.take()) {
+    const auto* const text = std::get_if<std::string>(&call.request);
     all.append(py::make_tuple(call.name, py::bytes(call.tenant), py::bytes(call.digest),
-                              py::bytes(call.request)));
+                              text != nullptr ? py::object(py::bytes(*text))
+                                              : py::cast(std::get<uint32_t>(call.request))));
+  }
   return all;
 }
 
@@ -101,7 +104,7 @@ void bind_tenants(py::module_& m, MasterClass& master) {
       .def("calls_fd", [](Master& self) { return self.calls.event_fd(); })
       .def("take_calls", &take_calls)
       .def("answer_call", [](Master& self, uint64_t name,
-                             std::string text) { self.calls.answer(name, std::move(text)); })
+                             Calls::Value answer) { self.calls.answer(name, std::move(answer)); })
       .def("version",
            [](Master& self, const std::string& digest) { return self.namespaces.version(digest); })
       .def("raise_version", [](Master& self, const std::string& digest,

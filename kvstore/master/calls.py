@@ -45,10 +45,10 @@ class Calls:
         self._master, self._leadership, self._tenants, self._log = master, leadership, tenants, log
         self._health = health
 
-    async def answer(self, request: bytes, tenant: str, namespace: bytes) -> str:
-        """The answer to a Call of the wire (docs/wire.md), from a session in this namespace."""
+    async def answer(self, request: bytes, tenant: str) -> str:
+        """The answer to a Call of the wire (docs/wire.md)."""
         try:
-            return json.dumps(await self._do(json.loads(request), tenant, namespace))
+            return json.dumps(await self._do(json.loads(request), tenant))
         except StateUnavailable as error:
             self._log.write("warning", "call failed", {"why": error})
             return json.dumps({"error": str(error), "again": True})
@@ -57,7 +57,15 @@ class Calls:
         except (ValueError, LookupError, TypeError, RecursionError, OverflowError):
             return json.dumps({"error": "this is no request that the master knows"})
 
-    async def _do(self, request: Any, tenant: str, namespace: bytes) -> Any:
+    async def clear(self, namespace: bytes, *, least_version: int) -> int:
+        """Stores and returns the version that a client's clear begins; returns 0 if it cannot."""
+        try:
+            return await self._leadership.clear(namespace, least_version)
+        except (StateUnavailable, KvstoreError) as error:
+            self._log.write("warning", "call failed", {"why": error})
+            return 0
+
+    async def _do(self, request: Any, tenant: str) -> Any:
         verb = request["do"]
         if tenant and verb in OF_OPERATORS:
             raise InvalidArgument(f"{OF_OPERATORS[verb]} with the cluster's token, not a tenant's")
@@ -70,8 +78,6 @@ class Calls:
                 node for node in members(self._master) if node.suspect and node.state["keeps"]
             )
             return {"nodes": [of.address for of in silent if of.state["eviction_age_s"] is None]}
-        if verb == "clear own":
-            return await self._leadership.clear(namespace, int(request["least"]))
         if verb == "clear":
             name = bytes.fromhex(request["id"])
             version, behind = await self._tenants.clear(name, tenant, _core.timing_s("admin_clear"))

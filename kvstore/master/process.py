@@ -299,9 +299,11 @@ def _answer_calls(
     calls: Calls,
     running: set[asyncio.Task[None]],
 ) -> None:
-    async def answer(name: int, tenant: bytes, namespace: bytes, request: bytes) -> None:
-        text = await calls.answer(request, tenant.decode(errors="replace"), namespace)
-        master.answer_call(name, text)
+    async def answer(name: int, tenant: bytes, namespace: bytes, request: bytes | int) -> None:
+        if isinstance(request, int):
+            master.answer_call(name, await calls.clear(namespace, least_version=request))
+        else:
+            master.answer_call(name, await calls.answer(request, tenant.decode(errors="replace")))
         server.look_again()
 
     for call in master.take_calls():

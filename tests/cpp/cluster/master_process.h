@@ -108,7 +108,7 @@ class MasterProcess : public Process {
       const bool synced = sync() && store_versions();
       if (!synced) master->registry.on_failure("etcd is away");
       for (const Calls::Call& call : std::exchange(calls_, {}))
-        master->calls.answer(call.name, synced ? clear(call) : "{}");
+        master->calls.answer(call.name, synced ? clear(call) : 0U);
       listener_->look_again();
       if (!has_work()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd.sync);
     }
@@ -192,12 +192,11 @@ class MasterProcess : public Process {
              store_version(each.digest, each.version);
     });
   }
-  std::string clear(const Calls::Call& call) {
-    const auto least =
-        static_cast<uint32_t>(std::stoul(call.request.substr(call.request.rfind(' '))));
+  uint32_t clear(const Calls::Call& call) {
+    const uint32_t least = std::get<uint32_t>(call.request);
     const uint32_t version = std::max(master->namespaces.version(call.digest) + 1, least);
-    if (!store_version(call.digest, version)) return "{}";
-    return sync() ? std::to_string(version) : "{}";
+    if (!store_version(call.digest, version)) return 0U;
+    return sync() ? version : 0U;
   }
 
   World& world_;
