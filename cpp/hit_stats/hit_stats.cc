@@ -23,6 +23,11 @@ wire::RecentHitStats counts_of(const HitStats::Space& space) {
   return counts;
 }
 
+wire::MatchCount blocks_of(const HitStats::Space& space) {
+  const uint64_t hits = space.dram_hits.load() + space.ssd_hits.load();
+  return {space.digest, counts_of(space).matched, hits};
+}
+
 wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
   for (const auto& [time, then] : space.marks) {
     if (now - time > timing.master.recent_period) continue;
@@ -71,6 +76,9 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
 // The sum counts tokens, since the namespaces' blocks differ in size.
 void HitStats::add_to_ended(const Space& space) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
+  const wire::MatchCount blocks = blocks_of(space);
+  ended_blocks_.requested += blocks.requested;
+  ended_blocks_.hits += blocks.hits;
   std::shared_ptr<Space>& sum = spaces_[wire::kEndedSpaces];
   if (sum == nullptr) sum = std::make_shared<Space>(wire::kEndedSpaces);
   const uint64_t tokens = std::max(1U, space.block_tokens.load());
@@ -221,6 +229,16 @@ std::vector<wire::SpaceHitStats> HitStats::spaces(Nanos now, const std::string& 
     all.back().unread = space->unread;
     all.back().prompt_tokens = space->prompt_tokens;
     all.back().recent = recent_of(*space, now);
+  }
+  return all;
+}
+
+std::vector<wire::MatchCount> HitStats::match_counts() const {
+  const std::lock_guard lock(mutex_);
+  std::vector<wire::MatchCount> all;
+  for (const auto& [digest, space] : spaces_) {
+    wire::MatchCount count = digest == wire::kEndedSpaces ? ended_blocks_ : blocks_of(*space);
+    if (count.requested > 0 && all.size() < wire::kMatchCountsMax) all.push_back(std::move(count));
   }
   return all;
 }

@@ -6,6 +6,7 @@
 
 #include "hit_stats/curve.h"
 #include "hit_stats/recorder.h"
+#include "wire/wire_operators.h"
 
 namespace kvstore {
 
@@ -62,6 +63,8 @@ class HitStats {
 
   // Returns one tenant's or all, the busiest first, as far as one message has room.
   std::vector<wire::SpaceHitStats> spaces(Nanos now, const std::string& tenant = {}) const;
+  // Returns the blocks that were asked for and found, for each namespace that has any.
+  std::vector<wire::MatchCount> match_counts() const;
   // Adds what other masters have counted.
   static void merge(std::vector<wire::SpaceHitStats>* sums, std::vector<wire::SpaceHitStats> more);
 
@@ -82,6 +85,7 @@ class HitStats {
   std::atomic<Nanos> lost_node_until_{0};
   mutable std::mutex mutex_;
   std::map<std::string, std::shared_ptr<Space>> spaces_;  // guarded by mutex_
+  wire::MatchCount ended_blocks_{wire::kEndedSpaces};     // guarded by mutex_
 };
 
 }  // namespace kvstore

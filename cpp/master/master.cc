@@ -280,7 +280,7 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     reply->prompts = evictions.take_prompts();
   }
   if (!other_masters.is_time_to_send(now)) return;
-  reply->matches = {name_, tenancy.match_counts()};
+  reply->matches = {name_, hit_stats.match_counts()};
   for (const auto lock = members_.lock(); const auto& [number, member] : members_.table()) {
     if (now < member->slow_until) reply->matches.slow.push_back(member->node.epoch);
   }
@@ -315,8 +315,7 @@ IndexFeed::Applied Master::on_stripes(NodeNumber number, std::span<const StripeD
 
 // ---- the rest ----------------------------------------------------------------------------------
 
-std::shared_ptr<Tenancy::Matches> Master::open_namespace(const std::string& digest,
-                                                         const std::string& record) {
+Tenancy::Handle Master::open_namespace(const std::string& digest, const std::string& record) {
   const auto lock = members_.lock();
   namespaces.name(digest, record);
   return tenancy.open(digest, wire::label_in(record));
@@ -350,8 +349,15 @@ wire::HitStatsReply Master::read_hit_stats(bool own, Nanos now, const std::strin
   return all;
 }
 
+OtherMasters::Counts Master::matched_here() const {
+  OtherMasters::Counts sum;
+  for (const wire::MatchCount& count : hit_stats.match_counts())
+    sum = {sum.requested + count.requested, sum.hits + count.hits};
+  return sum;
+}
+
 OtherMasters::Counts Master::matched_in_cluster(Nanos now) const {
-  OtherMasters::Counts sum{requested.load(), hits.load()};
+  OtherMasters::Counts sum = matched_here();
   for (const auto& [digest, counts] : other_masters.sums(now))
     sum = {sum.requested + counts.requested, sum.hits + counts.hits};
   return sum;

@@ -85,14 +85,14 @@ class Master {
 
   // ---- the rest
   // A client's namespace does not end while it keeps the result.
-  std::shared_ptr<Tenancy::Matches> open_namespace(const std::string& digest,
-                                                   const std::string& record);
+  Tenancy::Handle open_namespace(const std::string& digest, const std::string& record);
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
   // Of all masters, unless `own`. With a tenant it may leave out the others'.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
+  OtherMasters::Counts matched_here() const;
 
   // The parts that have a lock of their own.
   Index index;
@@ -108,7 +108,6 @@ class Master {
   OtherMasters other_masters;
   ClientComplaints complaints;
   const std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
-  std::atomic<uint64_t> requested{0}, hits{0};  // blocks, by the matches at this master
 
  private:
   // REQUIRES (both): the members' lock is held.

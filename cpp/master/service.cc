@@ -85,8 +85,7 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
 }
 
 Outcome locate(Master& master, const std::string& digest, const std::string& tenant,
-               wire::Locate message, Tenancy::Matches& matches, HitStats::Space& space,
-               uint16_t version, Nanos now) {
+               wire::Locate message, HitStats::Space& space, uint16_t version, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
     return refused("a match of groups that is none");
   master.note_slow(message.slow, now);
@@ -102,12 +101,6 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);
   if (message.counted) {
-    uint64_t held = 0;
-    for (const wire::HeldRun& run : located.runs) held += run.blocks;
-    master.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
-    master.hits.fetch_add(held, std::memory_order_relaxed);
-    matches.requested.fetch_add(message.keys.size(), std::memory_order_relaxed);
-    matches.hits.fetch_add(held, std::memory_order_relaxed);
     // While the index is being filled, the client goes by what the nodes say.
     if (located.settled || master.has_all_reports())
       located.hits = count_hit_stats(master, message, located, space, now);
@@ -179,7 +172,7 @@ class MasterService final : public Service {
         digest_(std::move(digest)),
         tenant_(hello.tenant),
         owner_(wire::label_in(hello.record).tenant.substr(0, wire::kPromptTenantBytesMax)),
-        matches_(master_->open_namespace(digest_, hello.record)),
+        namespace_use_(master_->open_namespace(digest_, hello.record)),
         space_(master_->hit_stats.open(digest_, hello.record)),
         hit_stats_(master_->hit_stats.recorder, tenant_,
                    [this] { return master_->read_hit_stats(false, monotonic_now(), tenant_); }) {}
@@ -192,8 +185,8 @@ class MasterService final : public Service {
     switch (header.type) {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version), [&](wire::Locate message) {
-          return locate(*master_, digest_, owner_, std::move(message), *matches_, *space_,
-                        header.version, now);
+          return locate(*master_, digest_, owner_, std::move(message), *space_, header.version,
+                        now);
         });
       case wire::Type::kExplain:
         return with(wire::decode<wire::Explain>(body, header.version),
@@ -319,7 +312,7 @@ class MasterService final : public Service {
   const std::string digest_;  // of the client's namespace
   const std::string tenant_;  // of its token
   const std::string owner_;   // the tenant of its namespace
-  const std::shared_ptr<Tenancy::Matches> matches_;
+  const Tenancy::Handle namespace_use_;
   const std::shared_ptr<HitStats::Space> space_;
   HitStatsRequests hit_stats_;
   struct Joined {

@@ -17,11 +17,10 @@ Tenancy::Space* Tenancy::find(const std::string& digest, const wire::Label& labe
   return &space;
 }
 
-std::shared_ptr<Tenancy::Matches> Tenancy::open(const std::string& digest,
-                                                const wire::Label& label) {
+Tenancy::Handle Tenancy::open(const std::string& digest, const wire::Label& label) {
   const std::lock_guard lock(mutex_);
   const Space* const space = find(digest, label);
-  return space == nullptr ? std::make_shared<Matches>() : space->matches;
+  return space == nullptr ? nullptr : space->handle;
 }
 
 bool Tenancy::has(const std::string& digest) const {
@@ -35,7 +34,7 @@ std::vector<std::string> Tenancy::end_idle(
   std::vector<std::string> ended;
   std::unique_lock lock(mutex_);
   for (auto& [digest, space] : spaces_) {
-    const bool lives = space.matches.use_count() > 1 || space.sum.has_blocks();
+    const bool lives = space.handle.use_count() > 1 || space.sum.has_blocks();
     space.idle_since = lives ? kNever : std::min(space.idle_since, now);
     if (lives || now - space.idle_since < timing.master.idle_namespace) continue;
     space.idle_since = now;
@@ -49,9 +48,7 @@ std::vector<std::string> Tenancy::end_idle(
       const auto use = member->uses.by_namespace.extract(digest);
       if (use && member->uses.counted) count(use.mapped(), false);
     }
-    const auto matches = spaces_.extract(digest).mapped().matches;
-    ended_.requested += matches->requested.load();
-    ended_.hits += matches->hits.load();
+    spaces_.erase(digest);
   }
   return ended;
 }
@@ -119,25 +116,11 @@ uint64_t Tenancy::capacity_bytes() const {
   return capacity_bytes_;
 }
 
-std::vector<Tenancy::Summary> Tenancy::list() const {
+std::vector<wire::NamespaceUse> Tenancy::list() const {
   const std::lock_guard lock(mutex_);
-  std::vector<Summary> all;
+  std::vector<wire::NamespaceUse> all;
   all.reserve(spaces_.size());
-  for (const auto& [digest, space] : spaces_)
-    all.push_back({space.sum, space.matches->requested.load(), space.matches->hits.load()});
-  return all;
-}
-
-std::vector<wire::MatchCount> Tenancy::match_counts() const {
-  const std::lock_guard lock(mutex_);
-  std::vector<wire::MatchCount> all;
-  if (ended_.requested > 0) all.push_back(ended_);
-  for (const auto& [digest, space] : spaces_) {
-    const uint64_t hits = space.matches->hits.load();  // It is read first, since it is raised last.
-    const uint64_t requested = space.matches->requested.load();
-    if (requested > 0 && all.size() < wire::kMatchCountsMax)
-      all.push_back({digest, requested, hits});
-  }
+  for (const auto& [digest, space] : spaces_) all.push_back(space.sum);
   return all;
 }
 

@@ -2,7 +2,6 @@
 // Threads: any.
 #pragma once
 
-#include <atomic>
 #include <functional>
 #include <map>
 #include <memory>
@@ -10,6 +9,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <variant>
 #include <vector>
 
 #include "master/member.h"
@@ -19,11 +19,9 @@ namespace kvstore {
 
 class Tenancy {
  public:
-  // Blocks that matches through this master asked for, and found.
-  struct Matches {
-    std::atomic<uint64_t> requested{0}, hits{0};
-  };
-  std::shared_ptr<Matches> open(const std::string& digest, const wire::Label& label);
+  // A namespace does not end while a client's session has its handle.
+  using Handle = std::shared_ptr<std::monostate>;
+  Handle open(const std::string& digest, const wire::Label& label);
 
   bool has(const std::string& digest) const;  // The namespace has not ended.
 
@@ -40,17 +38,13 @@ class Tenancy {
   std::optional<std::vector<wire::Quota>> quotas() const;
   uint64_t capacity_bytes() const;  // of the nodes that count
 
-  struct Summary {
-    wire::NamespaceUse sum;  // What was read and put includes nodes that have gone.
-    uint64_t requested = 0, hits = 0;
-  };
-  std::vector<Summary> list() const;
-  std::vector<wire::MatchCount> match_counts() const;  // of the namespaces that have any
+  // The bytes that were read and put include those of nodes that have gone.
+  std::vector<wire::NamespaceUse> list() const;
 
  private:
   struct Space {
     wire::NamespaceUse sum;
-    std::shared_ptr<Matches> matches = std::make_shared<Matches>();
+    Handle handle = std::make_shared<std::monostate>();
     Nanos idle_since = kNever;
   };
   // REQUIRES (all): mutex_ held.
@@ -62,7 +56,6 @@ class Tenancy {
   std::map<std::string, Space> spaces_;
   std::map<std::string, wire::Use> tenants_;
   uint64_t capacity_bytes_ = 0;
-  wire::MatchCount ended_{wire::kEndedSpaces};
   std::optional<std::vector<wire::Quota>> quotas_;
 };
 

@@ -242,7 +242,8 @@ void bind_blocks(MasterClass& master) {
            })
       .def("matched",
            [](const Master& self) {
-             return py::make_tuple(self.requested.load(), self.hits.load());
+             const auto [requested, hits] = self.matched_here();
+             return py::make_tuple(requested, hits);
            })
       .def("usage", [](const Master& self) {
         const IndexUsage usage = self.index.usage();

@@ -16,9 +16,13 @@ namespace {
 // With `own`, the matches are only those that this master has answered.
 py::list uses(Master& master, bool own) {
   py::list all;
-  auto elsewhere = master.other_masters.sums(monotonic_now());
-  if (own) elsewhere.clear();
-  for (const auto& [sum, requested, hits] : master.tenancy.list()) {
+  auto matched = master.other_masters.sums(monotonic_now());
+  if (own) matched.clear();
+  for (const wire::MatchCount& count : master.hit_stats.match_counts()) {
+    matched[count.digest].requested += count.requested;
+    matched[count.digest].hits += count.hits;
+  }
+  for (const wire::NamespaceUse& sum : master.tenancy.list()) {
     py::dict counts;
     counts["blocks"] = sum.blocks;
     counts["dram_bytes"] = sum.use.dram;
@@ -28,8 +32,8 @@ py::list uses(Master& master, bool own) {
     counts["put_bytes"] = sum.put_bytes;
     counts["dram_evictions"] = sum.dram_evictions;
     counts["ssd_evictions"] = sum.ssd_evictions;
-    counts["requested"] = requested + elsewhere[sum.digest].requested;
-    counts["hits"] = hits + elsewhere[sum.digest].hits;
+    counts["requested"] = matched[sum.digest].requested;
+    counts["hits"] = matched[sum.digest].hits;
     all.append(py::make_tuple(py::bytes(sum.digest), py::bytes(sum.label.tenant),
                               py::bytes(sum.label.model), counts));
   }
