@@ -164,6 +164,7 @@ class LiveCurve:
     blocks, window_s: the blocks that matches have asked for, and in what time.
     sample: one in so many keys is looked at.
     real_hit_ratio: the share of those blocks that the store had.
+    idle_s: the part of `window_s` that has passed in pauses of the traffic.
     """
 
     dram_bytes: int
@@ -175,6 +176,7 @@ class LiveCurve:
     window_s: float
     sample: int
     real_hit_ratio: float
+    idle_s: float = 0.0
 
     @property
     def doubt(self) -> str:
@@ -300,8 +302,9 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """The curve's period, or the recent one if nearly all tokens have come in that."""
-    recent, window_s = demand.recent, demand.curve.window_s
+    """Returns the curve's time without its pauses, or the recent period if nearly all tokens have
+    come in that."""
+    recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
     return min(window_s, recent.period_s) if is_burst else window_s
 
@@ -395,7 +398,7 @@ def difference_text(fields: Mapping[str, tuple[str, str]]) -> str:
 def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
     """From what the core returns."""
     spaces, curve, period_s, in_force, gain = native
-    dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real = curve
+    dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real, idle_s = curve
     today = max(1, dram_bytes + ssd_bytes)
     points = tuple(CurvePoint(round(size / today, 2), size, *rest) for size, *rest in points)
     spaces = [of for of in spaces if of[0] not in OWN_NAMESPACES]
@@ -407,7 +410,9 @@ def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
             for space, about in spaces
             if not about and space[0] != _ENDED
         ),
-        LiveCurve(dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real),
+        LiveCurve(
+            dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, 1 << shift, real, idle_s
+        ),
         period_s,
         in_force,
         gain if in_force and policy == "adaptive" else None,

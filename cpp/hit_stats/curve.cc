@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "values/notices.h"
+#include "values/timing.h"
 
 namespace kvstore {
 namespace {
@@ -90,7 +91,7 @@ wire::LiveCurve Curve::read() const {
   wire::LiveCurve curve = published_;
   if (curve.points.empty()) curve = {size.dram_bytes, size.ssd_bytes, name_of(size.policy), {}};
   const bool by_lru = size.policy == PolicyKind::kAdaptive && !size.follows_plan;
-  curve.is_active = name_of(by_lru ? PolicyKind::kLru : size.policy);
+  curve.active_policy = name_of(by_lru ? PolicyKind::kLru : size.policy);
   curve.gain_ppm = size.gain_ppm;
   return curve;
 }
@@ -140,7 +141,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   if (std::abs(bytes - bytes_before) > bytes / 8) {
     for (const auto& shadow : shadows_) shadow->misses = 0;
-    asked_ = really_missed_ = window_ = 0;
+    asked_ = really_missed_ = window_ = idle_ = 0;
   }
   // The SSD tier evicts by age, unless a plan covers it.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
@@ -178,7 +179,7 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   while (shadows_.size() < kFactors.size())
     shadows_.push_back(std::unique_ptr<Shadow>(new Shadow{PolicyCache(policy, kHeldMax)}));
   policy_ = policy;
-  asked_ = really_missed_ = window_ = 0;
+  asked_ = really_missed_ = window_ = idle_ = 0;
   began_ = faded_ = now;
   put_bytes_before_ = size.put_bytes;
   evicted_before_ = eviction_records_.num_evicted();
@@ -297,6 +298,9 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   const auto passed = static_cast<double>(now - std::exchange(faded_, now));
   const double keep = std::exp(-passed / kFadeNanos);
   window_ = window_ * keep + kFadeNanos * (1 - keep);
+  // The thread sleeps while no sample waits, so a long step is a pause in the traffic.
+  const auto gap_max = static_cast<double>(std::max(kDelay, timing.master.recent_period / 30));
+  idle_ = idle_ * keep + std::max(0.0, kFadeNanos * (1 - keep) - gap_max);
   wire::LiveCurve curve{size.dram_bytes,
                         size.ssd_bytes,
                         name_of(policy_),
@@ -305,6 +309,7 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
                         static_cast<uint64_t>(std::round(asked_)),
                         static_cast<int64_t>(window_),
                         static_cast<uint8_t>(shift_.load())};
+  curve.idle = static_cast<int64_t>(idle_);
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   if (capacity_ > 0 && asked_ > 0 && bytes > 0) {
     Ratios ratios;

@@ -90,7 +90,7 @@ class Curve {
   std::vector<std::unique_ptr<Shadow>> shadows_;
   PolicyKind policy_ = PolicyKind::kLru;
   double capacity_ = 0;  // today's size in matched blocks; zero while it is not known
-  double asked_ = 0, really_missed_ = 0, window_ = 0;  // These fade, as the misses do.
+  double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;  // These fade, as the misses do.
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;
   uint64_t put_bytes_before_ = 0, evicted_before_ = 0;

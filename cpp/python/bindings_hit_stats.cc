@@ -34,8 +34,8 @@ py::tuple hit_stats_to_python(const wire::HitStatsReply& hit_stats) {
       spaces,
       py::make_tuple(curve.dram_bytes, curve.ssd_bytes, shown(curve.policy), points,
                      curve.held_blocks, curve.blocks, in_seconds(curve.window), curve.shift,
-                     curve.real_hits_ppm / 1e6),
-      in_seconds(hit_stats.period), shown(curve.is_active),
+                     curve.real_hits_ppm / 1e6, in_seconds(curve.idle)),
+      in_seconds(hit_stats.period), shown(curve.active_policy),
       static_cast<double>(curve.gain_ppm) / 1e6);
 }
 

@@ -158,9 +158,10 @@ struct LiveCurve {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
   }
-  std::string is_active{};  // `policy`, or "lru" while the adaptive one gains nothing
-  int64_t gain_ppm = 0;     // of the adaptive policy over LRU
-  void fields4(auto& c) { c(is_active, 64)(gain_ppm); }
+  std::string active_policy{};  // `policy`, or "lru" while the adaptive one gains nothing
+  int64_t gain_ppm = 0;         // of the adaptive policy over LRU
+  void fields4(auto& c) { c(active_policy, 64)(gain_ppm); }
+  int64_t idle = 0;  // So much of `window` has passed in pauses of the traffic.
 };
 using AskHitStats = Bare<Type::kHitStats>;
 struct HitStatsReply {
@@ -176,6 +177,7 @@ struct HitStatsReply {
   }
   void fields5(auto& c) {
     for (SpaceHitStats& space : spaces) space.fields5(c);
+    c(curve.idle);
   }
 };
 

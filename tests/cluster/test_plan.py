@@ -314,6 +314,21 @@ def test_a_live_plan_forecasts_nothing_from_a_burst_after_idle_hours():
     assert plan_of_store(demand, on_ssd=False).hourly_tokens is None
 
 
+@pytest.mark.slow
+def test_a_pause_between_one_request_and_a_burst_is_no_traffic(set_timing):
+    set_timing(recent_period=60)  # A forecast then needs 12 s.
+    with kvstore.open(SPEC, dram=16 * MIB) as store:
+        serve(store, keys_of(range(8)))
+        until(lambda: store.demand().curve.blocks == 8)
+        time.sleep(13)
+        for _ in range(5):
+            serve(store, keys_of(range(8)))
+        until(lambda: store.demand().curve.blocks > 40)
+        demand = store.demand()
+    assert demand.curve.window_s > 12
+    assert plan_of_store(demand, on_ssd=False).hourly_tokens is None
+
+
 def test_a_plan_shows_the_nodes_policy_beside_lru(tmp_path):
     requests = make_trace(1, 800)
     write_trace(tmp_path / "t.jsonl", requests)
