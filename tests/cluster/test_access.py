@@ -301,7 +301,9 @@ def test_a_salt_stays_with_the_client(stack, tmp_path, caplog):
         assert not store.list()
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
     with grpc.insecure_channel(master.addresses[1], NO_PROXY) as channel:
-        answer = channel.unary_unary("/kvstore.v1.Master/ListNamespaces")(b"", timeout=10)
+        ask = channel.unary_unary("/kvstore.v1.Master/ListNamespaces")
+        until(lambda: SALTED.namespace_id in ask(b"", timeout=10))  # The node reports it later.
+        answer = ask(b"", timeout=10)
     listed = {each.id: each.spec for each in pb.ListNamespacesReply.FromString(answer).namespaces}
     assert listed[SALTED.namespace_id]["salt"] == "(secret)"
 

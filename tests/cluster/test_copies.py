@@ -289,7 +289,7 @@ def test_routers_replicate_by_grpc(pool):
             with pytest.raises(grpc.RpcError) as refused:
                 master.Replicate(pb.ReplicateRequest(keys=keys, **wrong))
             assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        assert len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1
+        until(lambda: len(master.ListNamespaces(pb.ListNamespacesRequest()).namespaces) == 1)
 
 
 def test_a_block_that_was_removed_and_put_again_is_drained_like_any_other(pool):
