@@ -2,7 +2,6 @@
 
 import builtins
 from collections.abc import Callable, Sequence
-from enum import Enum
 from typing import Any, TypeAlias, TypedDict, overload
 
 import numpy as np

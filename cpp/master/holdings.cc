@@ -14,7 +14,7 @@ constexpr uint16_t kShardsLookedAt = 64;
 Holdings::Size ClusterHoldings::size() const {
   Size sum;
   sum.blocks = index_.usage().blocks;
-  for (const Tenancy::Summary& space : tenancy_.list()) sum.put_bytes += space.sum.put_bytes;
+  for (const wire::NamespaceUse& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
   Nanos latest = 0;  // All nodes follow one plan, and the latest report says how it does.
   const auto lock = members_.lock();

@@ -233,7 +233,7 @@ Matched LocalTransport::count_match(KeySpan asked, uint16_t ranks) {
   return matched;
 }
 
-bool LocalTransport::add_client_counters(const wire::ClientCounters& client_counters) {
+bool LocalTransport::try_add_counters(const wire::ClientCounters& client_counters) {
   const Nanos now = monotonic_now();
   if (!node_->hit_stats().add_client_counters(*hit_stats_, client_counters, now)) return false;
   for (const wire::Prompt& prompt : client_counters.prompts) node_->planner().add(prompt, now);

@@ -105,9 +105,9 @@ class LocalTransport final : public Transport {
   std::vector<Listed> list() override;
   UsageReport usage() override;
   void add_client_counters(wire::ClientCounters client_counters) override {
-    add_client_counters(client_counters);
+    try_add_counters(client_counters);
   }
-  bool add_client_counters(const wire::ClientCounters& client_counters);  // as HitStats::tally
+  bool try_add_counters(const wire::ClientCounters& client_counters);  // as HitStats::tally
   wire::HitStatsReply hit_stats() override {
     const HitStats& all = node_->hit_stats();
     return {all.spaces(monotonic_now()), all.curve.read(), all.period(monotonic_now())};

@@ -254,8 +254,8 @@ Outcome match_groups(const RequestContext& context, const wire::MatchGroups& mes
 }
 
 Outcome client_counters(const RequestContext& context, const wire::ClientCounters& message) {
-  return context.store->add_client_counters(message) ? answer_with(wire::CountersAdded{})
-                                                     : refused("a tally that is none");
+  return context.store->try_add_counters(message) ? answer_with(wire::CountersAdded{})
+                                                  : refused("a tally that is none");
 }
 
 Outcome chain(const RequestContext& context, const wire::Chain& message, const Arrival& arrival) {

@@ -61,7 +61,7 @@ class Calls:
         """Stores and returns the version that a client's clear begins; returns 0 if it cannot."""
         try:
             return await self._leadership.clear(namespace, least_version)
-        except (StateUnavailable, KvstoreError) as error:
+        except KvstoreError as error:
             self._log.write("warning", "call failed", {"why": error})
             return 0
 

@@ -290,7 +290,7 @@ def live(prompts, recent):
     missed = [200_000] + [0] * (len(_core.CAUSES) - 1)
     unread = [0] * len(_core.UNREAD_CAUSES)
     space = (b"id", b"", b"m", SPEC.canonical(), 1, 800_000, 0, missed, unread, prompts, recent)
-    curve = (MIB, 0, "lru", [(MIB, 0.8, True)], 100, 10**6, 21_600, 0, 0.8)
+    curve = (MIB, 0, "lru", [(MIB, 0.8, True)], 100, 10**6, 21_600, 0, 0.8, 0)
     return demand_of(([space], curve, 21_600, "lru", 0))
 
 
