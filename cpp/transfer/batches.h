@@ -1,6 +1,6 @@
-// A put and a lookup that are under way, as both a node and its clients see them.
+// This file defines the state of a put or lookup in progress. Nodes and clients both use it.
 //
-// Threads: at a node, the session that made a batch guards its mutable fields (node/session.h).
+// Threads: on a node, the session that created a batch guards its mutable fields (node/session.h).
 #pragma once
 
 #include <algorithm>
@@ -18,22 +18,25 @@ namespace kvstore {
 
 using KeySpan = std::span<const BlockKey>;
 
-// A put names its whole chain, but does not send the first `skip` blocks.
+// A put lists the keys of its whole chain, but sends no bytes for the first `skip` blocks.
 struct PutRequest {
   KeySpan keys;
   size_t skip = 0;
-  std::span<const uint64_t> lengths;   // of keys[skip..]
-  std::span<const std::string> texts;  // empty, or one for each key
+  std::span<const uint64_t> lengths;   // There is one block length for each of keys[skip..].
+  std::span<const std::string> texts;  // The span is empty, or has one text for each key.
   uint32_t version = 0;
-  bool chain = true;     // The put stops at the first block that finds no room.
-  Id attempt{};          // If it is zero, the session chooses one.
-  std::string node{};    // the address of the node that a cluster tries first
-  uint8_t replicas = 1;  // that the cluster is to keep of each block
-  // Of a long head (node/registered_prefixes.h). The node has been told its part already if `after` is set.
-  size_t omitted = 0;               // keys before `keys`; only a node's side leaves any out
-  std::optional<uint64_t> after{};  // the id of that part, or zero if it has none
-  // A node's client calls this before it sends any bytes, if possible while it awaits its slots. If
-  // the result is false, the put is cancelled.
+  bool chain = true;     // If set, the put stops at the first block that finds no space.
+  Id attempt{};          // The session chooses the attempt id if this field is zero.
+  std::string node{};    // A cluster client tries the node at this address first.
+  uint8_t replicas = 1;  // The cluster should keep this many copies of each block.
+  // This many leading keys of a long prefix are left out of `keys`, because they are registered
+  // with the node (node/registered_prefixes.h). Only node-side code omits keys.
+  size_t omitted = 0;
+  // If set, the caller has already registered the node's share of the long prefix under this id.
+  // Zero means that the node holds none of the prefix.
+  std::optional<uint64_t> after{};
+  // NodeClient calls confirm() before it sends any block bytes, if possible while it waits for its
+  // slots. Returning false cancels the put.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -42,73 +45,84 @@ struct PutRequest {
   uint64_t end_id() const { return chain_id(keys.back(), omitted + keys.size() - 1); }
 };
 
-// The slots of a put. `statuses[i]` is kOk while item i is granted.
+// A GrantBatch holds the slots reserved for one put. `statuses[i]` is kOk while item i has a slot.
 struct GrantBatch {
   struct Item {
     BlockKey key;
     uint64_t length = 0;
     Stamp stamp = 0;
     Pool::Taken taken;
-    SmallVector<std::optional<uint32_t>, 2> parts;  // A part has a checksum once it is written.
+    // Each part of the block gets its checksum here once it has been written.
+    SmallVector<std::optional<uint32_t>, 2> parts;
     std::string text;
     Checksums written() const;  // Returns all checksums, or none if a part was not written.
   };
   Id id;
   uint32_t version = 0;
   Nanos deadline = kNever;
-  bool parent_held = false;  // The last skipped block is stored, or none was skipped.
+  // This flag is true if the last skipped block is stored, or if no block was skipped.
+  bool parent_held = false;
   bool chain = true;
   uint64_t part_bytes = 0;
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  std::vector<BlockKey> skipped;  // They are kept while items lack room, or for the policy.
-  size_t skipped_depth = 0;       // of the first of them
-  uint64_t put_at = 0;            // The stamps of a long chain's items are older than this batch.
-  uint32_t writing = 0;           // writers that are filling its slots
-  bool given_up = false;          // The put is aborted when its last writer ends.
+  // The keys of the skipped prefix are saved while items wait for space, and for the eviction
+  // policy.
+  std::vector<BlockKey> skipped;
+  size_t skipped_depth = 0;  // The first skipped key has this position in its chain.
+  // put_at is the BatchClock time of the put. It can be newer than the items' last-access times,
+  // which in a long chain are taken from the prefix.
+  uint64_t put_at = 0;
+  uint32_t writing = 0;   // This many writers are filling the batch's slots.
+  bool given_up = false;  // If set, the put is aborted when its last writer finishes.
 
   bool lacks_room() const { return std::ranges::count(statuses, Status::kOutOfSpace) > 0; }
   uint64_t num_granted() const {
     return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
   }
-  // Returns how many items may be committed after a write with this result. A put that timed out
-  // keeps its leading run.
+  // Returns how many items may be committed after a write that returned `written`. A put that timed
+  // out keeps the leading blocks that were fully written.
   size_t num_kept(Status written) const;
 };
 
-// A block under a lease. `parts` stays valid while the lease is open.
+// Found describes a leased block. `parts` stays valid while the lease is open.
 struct Found {
   EntryRef entry = kNoEntry;
   SlotId slot = kNoSlot;
   uint64_t generation = 0;
   uint64_t length = 0;
-  uint64_t part_bytes = 0;          // The last part may be shorter.
-  std::span<const uint32_t> parts;  // CRC32C per part
+  // Each checksum covers this many bytes; the block's last part may be shorter.
+  uint64_t part_bytes = 0;
+  std::span<const uint32_t> parts;  // Each part of the block has one CRC32C.
   Extents extents;
-  // Returns where its bytes are in a mapping of the segment.
+  // Returns the block's memory ranges, given the address at which its segment is mapped.
   std::vector<std::span<uint8_t>> pieces(uint8_t* segment) const;
 };
 
 enum class LeaseKind : uint8_t { kCopying, kView };
 enum class Released : uint8_t { kHeld, kRevoked };
 
-// The blocks of a lookup. The items are constant.
+// A LeaseBatch holds the blocks that one lookup has leased. Its items never change.
 struct LeaseBatch {
   uint64_t id = 0;
-  Id ticket;  // It is zero until somebody asks for it.
+  Id ticket;  // The ticket lets another process use the lease. It is zero until requested.
   LeaseKind kind = LeaseKind::kCopying;
   Nanos deadline = kNever;
   std::vector<std::optional<Found>> items;
-  std::vector<uint32_t> deferred;  // These items are held on SSD, and not leased (get_in_steps.h).
+  // These items are stored on SSD and were not leased, so the client must request them again
+  // (get_in_steps.h).
+  std::vector<uint32_t> deferred;
   uint64_t bytes = 0;
   uint32_t reading = 0;
-  bool needs_pages = false;  // It is a hit, which stays readable in a mapping when the node dies.
+  // If set, the leased blocks must stay readable in the client's mapping even after the node dies.
+  bool needs_pages = false;
   bool release_asked = false;
   bool revoked = false;
   bool ended = false;
 
-  // Returns what it counts against a session's bound. An empty batch takes memory, too.
+  // Returns how much the batch counts against a session's lease limit. An empty batch counts as
+  // one, because it also takes memory.
   uint64_t weight() const { return std::max<uint64_t>(1, items.size()); }
 };
 

@@ -13,29 +13,29 @@
 namespace kvstore {
 namespace {
 
-// What one thread copies at a time: parts of one block, about this many bytes.
+// A thread copies about this many bytes of one block at a time.
 constexpr uint64_t kUnitBytes = uint64_t{1} << 20;
 constexpr uint64_t kBatchBytes = uint64_t{64} << 10;
-// Below this many bytes in all, waking a helper costs more than it brings.
+// The calling thread does smaller copies alone, because waking a worker costs more than it saves.
 constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
-// What the kernel enters at once, unless told otherwise.
+// By default the kernel maps this many bytes on one read page fault (fault-around).
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// A strided read that cuts parts passes through this much scratch memory at a time.
+// A strided read that splits checksummed parts uses this much scratch memory at a time.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
-// Bytes [first, end) of a block, and the same bytes of the next `count - 1` strides.
+// A Unit of work covers bytes [first, end) of a block, repeated `count` times at `stride`.
 struct Unit {
   size_t item;
   uint64_t first;
   uint64_t end;
-  uint64_t offset;  // in the caller's memory, from where the range begins there
+  uint64_t offset;  // The offset is relative to the start of the range in the caller's memory.
   uint64_t count = 1;
   uint64_t stride = 0;
   bool done = false;
 };
 
-// Cuts the range of a block into units along part borders; short strided ranges share a unit.
+// Splits a block's range into units at part boundaries. Short strided ranges share a unit.
 void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_bytes,
                std::vector<Unit>* units) {
   const uint64_t ranges = range.num_ranges(length);
@@ -54,14 +54,14 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// A first read enters all the pages around into this process's page tables, to be written too; a
-// first write enters one.
+// Pre-faults memory by reading it. A read fault maps all the surrounding pages as writable, whereas
+// a write fault maps only one.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
 }
 
-// A caller's memory, copied piece by piece.
+// The Pieces class copies directly to or from the caller's memory, one contiguous piece at a time.
 template <Direction direction>
 class Pieces {
  public:
@@ -83,9 +83,9 @@ class Pieces {
   MemoryCursor theirs_;
 };
 
-// The same for memory in small pieces, by way of a buffer that stays in the cache. It is larger
-// than a part, so that heads which alternate in the caller's memory are read in order of address:
-// measured 1.4 times as fast as part by part.
+// The Gathered class copies finely fragmented memory through a buffer that stays in the CPU cache.
+// The buffer is larger than a part, so interleaved attention heads are read in address order. That
+// measured 1.4 times as fast as copying part by part.
 template <Direction direction>
 class Gathered {
  public:
@@ -100,7 +100,8 @@ class Gathered {
       if constexpr (direction == Direction::kWrite) {
         crc = copy_crc32c(crc, ours.data(), between, bytes);
       } else {
-        std::memcpy(between, ours.data(), bytes);  // read once: what is checked is handed on
+        // The slot is read only once, so the caller gets exactly the bytes that were checksummed.
+        std::memcpy(between, ours.data(), bytes);
         crc = crc32c(crc, between, bytes);
       }
       at_ += bytes;
@@ -122,7 +123,7 @@ class Gathered {
   }
 
   MemoryCursor theirs_;
-  uint64_t left_;  // bytes behind the buffer's
+  uint64_t left_;  // This many bytes remain after those in the buffer.
   size_t at_ = 0;
   size_t end_ = 0;
   alignas(64) std::array<uint8_t, size_t{32} << 10> buffer_;
@@ -152,7 +153,8 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
-// Calls per_part(part, checksum) for each part of the unit. Parts in one piece go three at a time.
+// Calls per_part(part, checksum) for each part of the unit. Contiguous parts are checksummed three
+// at a time.
 template <class PerPart>
 void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
                    uint64_t part_bytes, PerPart&& per_part) {
@@ -185,8 +187,8 @@ bool is_short(std::span<const Unit> units) {
   return bytes < kAloneBytes;
 }
 
-// Hands the units to the copier's threads in batches of about kBatchBytes. For a block of 4 KiB,
-// the shared counter and the look at the clock cost half as much as its copy.
+// Hands the units to the copier's threads in batches of about kBatchBytes. Without batching,
+// updating the shared counter and reading the clock cost half as much as copying a 4 KiB block.
 void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
                     const std::function<void(std::span<Unit>)>& work) {
   const size_t step =
@@ -251,7 +253,8 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
       ended.store(early);
       return;
     }
-    if (limits.must_yield()) return;  // This frees the copier's threads for the load.
+    // A save stops here while loads are pending, which frees the copier's threads for them.
+    if (limits.must_yield()) return;
     for (const Unit& unit : batch.subspan(1))
       __builtin_prefetch(segment + grants.items[unit.item].taken.extents.front().offset);
     for (Unit& unit : batch) {

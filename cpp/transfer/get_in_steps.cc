@@ -7,10 +7,13 @@ namespace {
 
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
-constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;  // All steps lease at most half of the pool.
-// A large pool stands for a host with many disks and GPUs, where longer steps need fewer threads.
+// Limiting each step to this fraction of the pool keeps all concurrent steps within half of it.
+constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
+// Steps grow with the pool. A large pool suggests a host with many disks and GPUs, and longer steps
+// keep those busy with fewer threads.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
-// Other readers' leases end soon. If the node has no DRAM for this long, pins or views hold it.
+// A get stops retrying once the node has had no free DRAM for this long. Ordinary leases end
+// sooner, so pins or views must be holding the memory.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
@@ -72,7 +75,7 @@ class Steps {
     return items;
   }
 
-  // Returns false if the node has deferred every block again.
+  // Merges the result of one step. Returns false if the node has deferred every block again.
   bool take(std::span<const size_t> items, const GetOutcome& got) {
     const std::lock_guard lock(mutex_);
     const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
@@ -93,8 +96,8 @@ class Steps {
   const KeySpan keys_;
   const Memories& blocks_;
   CallLimits limits_;
-  const Nanos time_for_copies_;  // No step begins in the last quarter.
-  std::mutex mutex_;             // It guards the rest.
+  const Nanos time_for_copies_;  // No step starts in this last quarter of the timeout.
+  std::mutex mutex_;             // This mutex guards the members below.
   GetOutcome& outcome_;
   std::set<size_t> left_;
   Status rest_ = Status::kMiss;  // The blocks that are still deferred at the end get this status.
@@ -112,7 +115,8 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// The blocks are there, so the caller waits only briefly for a node that has fallen silent.
+// The blocks have already been read, so the final touch waits only briefly for an unresponsive
+// node.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();

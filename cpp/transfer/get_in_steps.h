@@ -1,11 +1,12 @@
-// Gets more from one node's SSD tier than its DRAM holds, and copies blocks while later ones are read.
+// A stepped get reads blocks from a node's SSD tier a few at a time. It can therefore read more
+// than the node's DRAM holds, and it overlaps copying with disk reads.
 //
-//   1. The first request takes the blocks that are in DRAM. If much is on the SSD, the node defers
-//      those blocks: it only marks them as used. It also defers those for which it has no DRAM.
-//   2. A few threads ask for the deferred blocks in order, some MiB at a time. While one of them
-//      copies, the disks read for the others. Each releases its blocks before it asks again.
+//   1. The first request reads the blocks that are in DRAM. If many blocks are on SSD, the node
+//      defers them: it only marks them as used. It also defers blocks for which it has no DRAM.
+//   2. A few threads request the deferred blocks in order, a few MiB at a time. While one thread
+//      copies, the disks read for the others. Each releases its blocks before its next request.
 //
-// Threads: any.
+// Threads: any thread may start a get.
 #pragma once
 
 #include <map>
@@ -15,12 +16,14 @@
 
 namespace kvstore {
 
-// Only a request whose limits have `ssd_bytes_max` gets this status for a block.
+// This status marks a block that is on SSD and must be requested again. Only requests that set
+// CallLimits::ssd_bytes_max can receive it.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// A user's get, which may reach each node in many chunks. A node that defers blocks touches all its
-// keys twice. The first touch keeps promotions from pushing later chunks off the SSD. The second
-// one makes the chain's head younger than its tail again, so that the tail is evicted first.
+// WholeGet spans all chunks of one user-level get. It marks all keys as used twice on each node
+// that reads from SSD in steps. The first touch stops promotions from evicting later chunks from
+// the SSD. The second makes the prefix more recent than the suffix again, so that the suffix is
+// evicted first.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;
@@ -32,18 +35,20 @@ class WholeGet {
  private:
   const KeySpan keys_;
   std::mutex mutex_;
-  std::map<const Endpoint*, Touch> nodes_;  // guarded by mutex_
+  std::map<const Endpoint*, Touch> nodes_;  // mutex_ guards this map.
 };
 
-// The node of a get.
+// SteppedNode gives get_in_steps() access to the node that it reads from.
 struct SteppedNode {
   std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)> get;
-  std::function<WholeGet::Touch()> make_touch;  // Its result is used until the whole get ends.
+  // The callback that make_touch returns must stay valid until the whole get ends.
+  std::function<WholeGet::Touch()> make_touch;
   Copier& copier;
   Endpoint& endpoint;
 };
 
-// A block that the SSD does not give in three quarters of the time is a miss.
+// Gets blocks from one node. Blocks still left on SSD after three quarters of the timeout are
+// reported as misses.
 GetOutcome get_in_steps(const SteppedNode& node, KeySpan keys, const Memories& blocks,
                         const CallLimits& limits);
 

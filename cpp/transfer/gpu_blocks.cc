@@ -10,14 +10,16 @@
 namespace kvstore {
 namespace {
 
-// One message names this much. A transfer's idle timeout counts slices, not chunks.
+// One request covers up to this many bytes. Large chunks do not trip the idle timeout, because
+// progress is recorded after each slice of a chunk.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
-// The link idles between slices, and a load gains nothing from short ones.
+// Loads use large slices, because the link to the GPU is idle between slices.
 constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-// Another GPU of the process may have pinned the pool, so this one's self-test counts too.
+// Returns whether this GPU can access the extents directly. Another GPU may have page-locked the
+// pool, so the result of this GPU's own self-test is checked too.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
@@ -26,7 +28,8 @@ bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& 
          });
 }
 
-// Adds the spans of a block's range. None crosses a frame's border, where a pin may end.
+// Appends the copy spans for a block's range. Spans are split at frame boundaries, because a
+// page-locked region may end there.
 void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
                const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
   const auto taken_before = [&](uint64_t byte) {
@@ -34,7 +37,7 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
     const uint64_t rest = std::clamp(byte % range.stride, range.first, range.first + range.bytes);
     return std::min(range.size(length), byte / range.stride * range.bytes + rest - range.first);
   };
-  uint64_t start = 0;  // in the block
+  uint64_t start = 0;  // `start` is the offset within the block.
   for (const Extent& extent : extents) {
     for (uint64_t offset = extent.offset, end = offset + extent.bytes; offset < end;) {
       const uint64_t bytes = std::min(end - offset, kFrameBytes - offset % kFrameBytes);
@@ -177,7 +180,8 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
   return outcome;
 }
 
-// A chunk's slots can be neither read nor evicted until its commit, so it takes only part of a pool.
+// A chunk is limited to a quarter of the pool, because its slots can be neither read nor evicted
+// until it is committed.
 PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits) {
   const uint64_t most = std::min(kGpuChunkBytes, transport.pool_bytes() / 4);
@@ -190,8 +194,8 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-// A lookup promotes only as many blocks from SSD as find room and time. So a long chunk asks again
-// for its misses while some of them come.
+// A lookup promotes only as many blocks from SSD as space and time allow. A large chunk therefore
+// retries its misses for as long as each try returns some blocks.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);
@@ -203,7 +207,8 @@ GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& li
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
       const GetOutcome got = get(pick(keys, asked), targets, limits);
-      ItemList missed;  // A node before wire 5 misses the blocks for which it has no DRAM yet.
+      // Before wire version 5, a node reports a miss for SSD blocks for which it has no DRAM yet.
+      ItemList missed;
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);
         if (got.statuses[i] == Status::kMiss) missed.push_back(asked[i]);

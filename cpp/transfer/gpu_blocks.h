@@ -1,10 +1,13 @@
-// Copies between slots and blocks on a GPU, without a copy by the CPU. It is what copy_blocks.h is
-// for host memory.
+// These functions copy blocks between slots and GPU memory without a CPU copy. They are the GPU
+// counterpart of copy_blocks.h.
 //
-// Load: the GPU reads a slice of the slots while CPU threads check the same bytes. Save: the GPU
-//   writes a slice while CPU threads checksum the one before. Slots that are not pinned are staged.
-// When a function returns, none of its copies is on its way, so the caller may end its lease.
-// Threads: any. REQUIRES (all): the blocks are a GpuCall's.
+// In a load, the GPU reads a slice of the slots while CPU threads verify the same bytes. In a save,
+// the GPU writes a slice while CPU threads checksum the previous one. Slots that are not
+// page-locked go through staging buffers.
+//
+// No copy is in flight when a function returns, so the caller may then release its lease.
+// Threads: any thread may call these functions.
+// REQUIRES (all): the blocks belong to a GpuCall.
 #pragma once
 
 #include <cstdint>
@@ -16,15 +19,17 @@
 
 namespace kvstore {
 
-// Memory that has slots: a pool, or a buffer of the UCX path.
+// GpuSlots describes the memory that contains the slots: a pool, or a UCX staging buffer.
 struct GpuSlots {
   uint8_t* memory;
-  uint64_t reached_bytes;  // The GPU reaches this much, from the front.
-  bool on_gpu = false;     // The CPU cannot read it, so the caller sees to the checksums.
+  uint64_t reached_bytes;  // The GPU can directly access this many bytes at the start of `memory`.
+  // If the slots are in GPU memory, the CPU cannot read them, and the caller must handle checksums.
+  bool on_gpu = false;
 };
 
-// These are as write_blocks and read_blocks, but a strided range may cut parts.
-// REQUIRES: with an `at`, the device has the kernel.
+// The next two functions are the GPU versions of write_blocks() and read_blocks(). Here a strided
+// range need not be aligned to parts.
+// REQUIRES: if `at` is not zero, the GPU can run the gather/scatter kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const Memories& blocks, ByteRange range, const CallLimits& limits,
                       uint64_t at = 0);
@@ -32,8 +37,8 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0);
 
-// A whole put or get on a path whose write and read take blocks on a GPU. Chunks are long, so that
-// there are few messages and few driver calls.
+// put_from_gpu() and get_to_gpu() run a whole put or get on a data path that accepts GPU memory.
+// They use large chunks to save messages and driver calls.
 PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits);
 using GetWhole = std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)>;

@@ -9,20 +9,22 @@
 namespace kvstore {
 namespace {
 
-// A chunk is so long that starting a copy does not count. The longest keeps four connections busy;
-// since a chunk is a step of progress, only calls with a long idle timeout, or none, take it.
+// The minimum chunk size makes the cost of starting a copy negligible, and the maximum keeps four
+// connections busy. Progress is recorded once per chunk, so calls with a short idle timeout use the
+// minimum.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
 constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 
-// Some of a call's blocks in a staging buffer.
+// A StagedChunk pairs consecutive GPU blocks with their places in a staging buffer.
 struct StagedChunk {
   std::span<const BlockMemory> on_gpu;
   std::vector<BlockMemory> on_host;
-  std::optional<Packing> packing;  // only without the kernel
+  // The packing is set only if the GPU cannot run the gather/scatter kernel.
+  std::optional<Packing> packing;
 };
 
-// One thread's double-buffered staging.
+// The Staging class double-buffers the copies between host and GPU for one thread.
 class Staging {
  public:
   Staging(const Memories& blocks, const CallLimits& limits)
@@ -35,7 +37,7 @@ class Staging {
 
   size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
 
-  // Lays blocks [first, end) out in the half that was not used last; nothing after an error.
+  // Lays out blocks [first, end) in the buffer that was not used last. Returns nullopt on error.
   std::optional<StagedChunk> take(size_t first, size_t end) {
     half_ = 1 - half_;
     StagedChunk chunk{std::span(blocks_).subspan(first, end - first), {}, {}};
@@ -54,7 +56,7 @@ class Staging {
     return chunk;
   }
 
-  // Begins to move `bytes` of each block from `at` on, once what was begun before is done.
+  // Waits for the previous copy, then starts copying bytes[i] of each block i from offset `at`.
   bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow,
              uint64_t at = 0) {
     std::vector<DeviceCopy> copies;
@@ -95,8 +97,8 @@ class Staging {
   std::optional<StagedChunk> ahead_;
 };
 
-// Returns which of a put's blocks are held and need not leave the GPU. The touch marks them as
-// used, as the put would, and confirms them.
+// Returns which of a put's blocks are already stored and need not leave the GPU. Touching them
+// marks them as used, as the put would, and confirms that they still exist.
 std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
   const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());
@@ -109,7 +111,8 @@ std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
     }
     if (touched.size() == request.skip) return none;
     return transport.apply(KeyOperation::kTouch, touched) == touched.size() ? held : none;
-  } catch (const std::system_error&) {  // The put itself reports that the node does not answer.
+  } catch (const std::system_error&) {
+    // Ignore the error here, because the put that follows will report it.
     return none;
   }
 }
@@ -136,7 +139,8 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request, const Mem
                       const CallLimits& limits) {
   const std::vector<bool> held = find_held(transport, request);
   Staging staging(blocks, limits);
-  const auto end_of = [&](size_t first) {  // Either all blocks of a chunk are held, or none.
+  // A chunk never mixes blocks that are already stored with new ones.
+  const auto end_of = [&](size_t first) {
     const size_t most = held[first] ? held.size() : staging.end_of(first);
     size_t end = first + 1;
     while (end < most && held[end] == held[first]) ++end;

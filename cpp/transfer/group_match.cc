@@ -5,9 +5,11 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;  // of all groups
+// One request may cover this many blocks, summed over all KV groups.
+constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;
 
-// Blocks that may have been written by so many ranks. `keys` are those of rank 0.
+// A Guess lists blocks that may have been written with tensor-parallel size `size`. `keys` are the
+// keys of rank 0.
 struct Guess {
   std::vector<BlockKey> keys;
   uint16_t size;
@@ -18,7 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// Returns the candidates whose first shard is held, or else those whose other shards all are.
+// With `first`, returns the candidates whose rank-0 shard is stored. Otherwise returns those whose
+// other shards are all stored.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -44,7 +47,8 @@ std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBl
   return whole;
 }
 
-// Gives each block that lacks a writer its first right guess, in two calls for all of them.
+// Gives each unresolved block the first guessed tensor-parallel size whose shards are all stored.
+// One pass checks rank 0 of all blocks, and a second checks the other ranks.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
   std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
@@ -89,7 +93,7 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find) {
   std::vector<wire::Writers> all;
-  size_t reached = 0;  // by the first group, in keys of the chain
+  size_t reached = 0;  // The first group's match covers this many keys of the chain.
   for (const wire::Group& group : groups) {
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
     std::vector<uint16_t>& writers = all.emplace_back().sizes;
@@ -119,7 +123,7 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// Other sizes are looked for in the later groups only if the first one has them.
+// Later groups try a non-preferred tensor-parallel size only if the first group was found with it.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;

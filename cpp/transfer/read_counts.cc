@@ -5,7 +5,7 @@
 namespace kvstore {
 namespace {
 
-// A read that its caller has cancelled has not failed.
+// Counts a failed read by its cause. A cancelled read is not a failure.
 void count_failure(Status status, wire::UnreadBlocks* unread) {
   if (status == Status::kOk || status == Status::kCancelled) return;
   const Unread cause = status == Status::kUnavailable ? Unread::kUnreachable
@@ -45,7 +45,8 @@ void ReadCounts::matched(Keys keys, size_t hits) {
     const Entry entry = entry_of(key);
     entry.set(std::min(entry.times + 1, kTimesMax));
   }
-  // These have counted as misses, so a get of them must not count again for an earlier hit.
+  // The remaining keys were counted as misses. Forget their earlier hits, so that a failed get of
+  // them is not counted as well.
   for (const BlockKey& key : keys.subspan(hits)) {
     if (const Entry entry = entry_of(key); entry.times > 0) entry.set(0);
   }

@@ -1,6 +1,9 @@
-// A client's share of the hit counts. A node or a master counts the matches that it answers. Only
-// the client knows which of its other lookups stand for a match, and which hits it could not read.
-// Threads: any.
+// ReadCounts collects the client's part of the hit statistics. A server counts the matches that it
+// answers, but only the client knows which other lookups served as a match, and which hits it then
+// failed to read.
+//
+// A hit is "awaited" from its match until the first attempt to read it.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <atomic>
@@ -19,24 +22,26 @@ class ReadCounts {
   using Statuses = std::span<const Status>;
   explicit ReadCounts(KeyCalls& store) : store_(store) {}
 
-  // The server has counted this match, of which the first `hits` were found.
+  // Records a match that the server has already counted. The first `hits` keys were found.
   void matched(Keys keys, size_t hits);
-  // Counts a lookup that the server has not counted. A key was found unless its status is kMiss. In
-  // a `chain` the hits end at the first miss. Unless they `were_read`, they are awaited.
+  // Counts a lookup that the server has not counted. Any status but kMiss is a hit; with `chain`,
+  // the hits end at the first miss. Unless `were_read` is set, the hits are remembered until they
+  // are read.
   void looked_up(Keys keys, Statuses statuses, bool chain, bool were_read);
 
-  // A read counts only if its block is awaited: a hit that nobody has tried to read since.
+  // Counts failed reads. Only the first attempt to read a block after its hit is counted.
   void read(Keys keys, Statuses statuses);
-  // Returns which of the leased blocks were awaited, for read_leased(). The keys that `is_leased`
-  // denies are unread.
+  // Returns which leased blocks are hits that have not been read yet, for use in read_leased().
+  // Hits that could not be leased are counted as vanished.
   std::vector<bool> leased(Keys keys, const std::vector<bool>& is_leased);
-  // A lease may be read in parts, and its block counts at the first failure.
+  // Counts failed reads under a lease. A block that is read in parts counts only its first failure.
   void read_leased(std::vector<bool>* awaited, size_t first, Statuses statuses);
   void add_unread(Unread cause, uint64_t blocks);
 
  private:
-  // An entry has 24 bits of a key's lot, and in 8 how often it is awaited. A later key overwrites
-  // an earlier one, and racing threads may lose a count. Either leaves a failed read uncounted.
+  // A table entry holds 24 bits of a key's hash and an 8-bit count of its unread hits. Colliding
+  // keys overwrite each other, and racing threads may lose a count. At worst, a failed read goes
+  // uncounted.
   static constexpr unsigned kIndexBits = 17;
   static constexpr uint32_t kTimesMax = 255;
   struct Entry {
@@ -44,13 +49,14 @@ class ReadCounts {
     uint32_t tag, times;
     void set(uint32_t new_times) const { word.store(tag | new_times, std::memory_order_relaxed); }
   };
-  Entry entry_of(const BlockKey& key);  // REQUIRES: made_.
+  Entry entry_of(const BlockKey& key);  // REQUIRES: the table has been allocated.
   bool take(const BlockKey& key);
   void report(const wire::UnreadBlocks& unread);
 
   KeyCalls& store_;
   std::once_flag making_;
-  std::atomic<bool> made_{false};  // A client that never finds a block needs no table.
+  // The table is allocated at the first hit, since a client without hits does not need it.
+  std::atomic<bool> made_{false};
   std::vector<std::atomic<uint32_t>> awaited_;
 };
 

@@ -151,15 +151,17 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
   for (size_t first = 0, end = 0; first < count; first = end) {
     end = end_of(first);
     PutRequest chunk = slice(request, first, end);
-    if (chunk.node.empty()) chunk.node = all.node;  // In a cluster the chunks stay together.
+    // In a cluster, each chunk prefers the node that took the previous one.
+    if (chunk.node.empty()) chunk.node = all.node;
     const CallLimits own = left.for_chunk();
     PutOutcome done = put_chunk(chunk, first, end, own);
     Status rest = done.statuses.back();
-    // If the chunk before has been evicted already, the pool cannot hold the whole chain.
+    // If the previous chunk has already been evicted, the pool cannot hold the whole chain.
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
-    if (rest <= Status::kMiss) limits.note_progress();  // The node has answered.
+    // These statuses show that the node has answered, which counts as progress.
+    if (rest <= Status::kMiss) limits.note_progress();
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
       left.waits = false;  // Later blocks may fit, but they do not wait for room.

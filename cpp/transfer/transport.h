@@ -1,12 +1,14 @@
-// The calls of a store, whether its node is in this process, in another one, or is a cluster.
+// Transport is the interface to a store, whether that is a node in this process, a node in another
+// process, or a cluster.
 //
 //   put: reserve → write → commit | abort          get: lookup → read → release
 //
-// A Transport is five interfaces. Code that needs only one of them takes that one.
-// No virtual method has a default, so a transport that lacks a new call does not compile.
-// Threads: any. A call blocks while it copies, and a put also waits for room until its deadline.
-//   No call needs the GIL.
-// Owns: a session at the node. end() ends it once the calls under way have returned.
+// Transport combines five smaller interfaces, and code that needs only one should take that one.
+// All virtual methods are pure, so a transport that lacks a new call does not compile.
+//
+// Threads: any thread may call, and no call needs the GIL. A call blocks while it copies, and a put
+// also waits for space until its deadline.
+// Ownership: a transport owns a session on the node. end() closes it once running calls return.
 // REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
 #pragma once
 
@@ -33,32 +35,36 @@
 
 namespace kvstore {
 
-using Memories = std::vector<BlockMemory>;  // the caller's memory of each block of a call
+using Memories = std::vector<BlockMemory>;  // Each element is the caller's memory for one block.
 
-// What the background transfers of one store know of each other.
+// Traffic is the state that the background transfers of one store share.
 struct Traffic {
-  std::atomic<uint32_t> loads{0};         // queued or running
-  std::atomic<uint32_t> urgent_saves{0};  // unfinished saves that a thread has waited for
-  std::atomic<Nanos> last_progress{0};    // when any transfer last finished a chunk
+  std::atomic<uint32_t> loads{0};  // This many loads are queued or running.
+  // This counter has the number of unfinished saves that a thread has waited for.
+  std::atomic<uint32_t> urgent_saves{0};
+  std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
 
-class WholeGet;  // (get_in_steps.h)
+class WholeGet;  // get_in_steps.h defines this class.
 
-// The deadline and the cancellation of one call.
+// CallLimits holds the deadline and the cancellation flag of one call.
 struct CallLimits {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
-  bool waits = true;           // A put waits for room until the deadline.
-  Traffic* traffic = nullptr;  // REQUIRES: it is set if one of the next two is.
-  Nanos yield_until = 0;       // A save pauses for loads until then.
+  bool waits = true;           // If set, a put waits for space until the deadline.
+  Traffic* traffic = nullptr;  // `traffic` must be set if yield_until or idle_timeout is.
+  Nanos yield_until = 0;       // Until this time, a save pauses while loads are pending.
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
-  // If it is set, a get defers the blocks on SSD when they exceed it or find no DRAM (get_in_steps.h).
+  // If this limit is set, a get leaves its SSD blocks for later requests when they exceed the limit
+  // or find no free DRAM (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
-  WholeGet* whole_get = nullptr;  // A user's get sets it for all its chunks and nodes.
+  WholeGet* whole_get = nullptr;  // All chunks of one user-level get share this object.
 
-  // Returns the limits for copying: blocks that were granted by the deadline get timing.call.late_commit more.
+  // Returns the limits for copying into granted slots. A deadline that has already passed is
+  // extended by timing.call.late_commit.
   CallLimits for_copy() const;
-  // Returns the limits of a chunk that begins now. Its own deadline is fixed.
+  // Returns the limits for a chunk that starts now, with the idle timeout turned into a fixed
+  // deadline.
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
@@ -67,42 +73,44 @@ struct CallLimits {
   }
   bool defers() const { return ssd_bytes_max != 0 && waits; }
   void yield_to_loads() const;
-  void note_progress() const;  // It moves the deadline of every transfer with an idle timeout.
+  void note_progress() const;  // Extends the deadline of every transfer with an idle timeout.
   bool passed() const {
     return deadline != kNever && monotonic_now() > deadline &&
            (idle_timeout == 0 || for_chunk().passed());
   }
-  // A put then commits nothing more, since its caller may have changed the bytes already.
+  // A cancelled put commits nothing more, because its caller may already have changed the bytes.
   bool is_cancelled() const { return cancelled != nullptr && cancelled->load(); }
   bool stopped() const { return is_cancelled() || Interrupt::look(); }
 };
 
-// Returns kCancelled or kTimedOut if the call is over, else kOk.
+// Returns kCancelled or kTimedOut if the call must stop, and kOk otherwise.
 inline Status early_end(const CallLimits& limits) {
   if (limits.stopped()) return Status::kCancelled;
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// A put waits a quarter of its time for a tier that is behind. Then it evicts without demoting.
+// Returns true once a put has spent a quarter of its timeout waiting for the SSD tier. The put then
+// evicts blocks without demoting them.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
 
-// Bytes [first, first + bytes) of each block: all of it, or some parts. With a stride, it is those
-// bytes of every whole stride of the block, one range after the other; only reads take a stride.
+// A ByteRange selects bytes [first, first + bytes) of each block. With a stride, the selection
+// repeats in every whole stride of the block, and the pieces are concatenated. Only reads accept a
+// stride.
 struct ByteRange {
   uint64_t first = 0;
-  uint64_t bytes = UINT64_MAX;  // to the end of the block
-  uint64_t stride = 0;          // REQUIRES: it is zero, or at least first + bytes.
+  uint64_t bytes = UINT64_MAX;  // The default extends to the end of the block.
+  uint64_t stride = 0;          // REQUIRES: the stride is zero, or at least first + bytes.
   // REQUIRES: the block is longer than `first`.
   uint64_t end(uint64_t length) const { return bytes >= length - first ? length : first + bytes; }
   uint64_t num_ranges(uint64_t length) const { return stride == 0 ? 1 : length / stride; }
   ByteRange nth(uint64_t range) const { return {first + range * stride, bytes}; }
-  // Returns how many bytes of a block of this length it names.
+  // Returns how many bytes the range selects from a block of this length.
   uint64_t size(uint64_t length) const {
     return stride == 0 ? end(length) - first : length / stride * bytes;
   }
-  // Checksums are of whole parts.
+  // Returns whether the range splits a part. Checksums can only verify whole parts.
   bool cuts_parts(uint64_t length, uint64_t part_bytes) const {
     return first % part_bytes != 0 || stride % part_bytes != 0 ||
            (first < length && end(length) != length && bytes % part_bytes != 0);
@@ -120,11 +128,11 @@ struct PutOutcome {
   bool parent_held = true;
   bool stale = false;
   std::string message;
-  bool visible = true;         // A match on any host finds the blocks now.
-  uint32_t replicas = 1;       // nodes that hold each of them, at least
-  std::string device_error{};  // It is set if the blocks' GPU failed.
-  std::string node{};          // in a cluster: the address of the node that took the first copy
-  NodeLoad load{};             // of a node in another process, after the put
+  bool visible = true;         // If true, a match on any host already finds the blocks.
+  uint32_t replicas = 1;       // At least this many nodes hold each block.
+  std::string device_error{};  // This message is empty unless the GPU failed.
+  std::string node{};          // In a cluster, the node at this address took the first copy.
+  NodeLoad load{};             // A node in another process reports its load after the put.
   // Marks the blocks that were waiting for room as cancelled.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
@@ -138,28 +146,32 @@ struct GetOutcome {
   }
   std::vector<Status> statuses;
   std::vector<uint64_t> bytes;
-  // If an item's memory is too small, nothing is read; this is the item and its block's length.
+  // If a destination is too small, nothing is read, and this pair has its index and the size
+  // needed.
   std::optional<std::pair<size_t, uint64_t>> too_small;
-  bool revoked = false;  // The lease had ended before the read. The node may well be healthy.
+  // If set, the lease ended before the read finished. The node may still be healthy.
+  bool revoked = false;
   std::string device_error{};
   void fail(size_t block, Status status) {
     statuses[block] = status;
     bytes[block] = 0;
   }
-  // Takes over the outcome of the blocks from `first` on.
+  // Copies the results in `part` to the blocks from `first` on.
   void merge(size_t first, const GetOutcome& part);
-  // Takes over the outcome of one block, which is `item` of the part.
+  // Copies the result at index `item` of `part` to index `block`.
   void merge(size_t block, const GetOutcome& part, size_t item);
 };
 
 struct Matched {
-  size_t blocks = 0;                                    // of the leading run
-  size_t on_disk = 0;                                   // of these, in the SSD tier
-  std::vector<std::pair<std::string, size_t>> by_node;  // in a cluster: how far each node holds it
+  size_t blocks = 0;   // This many leading blocks are stored.
+  size_t on_disk = 0;  // This many of the matched blocks are in the SSD tier.
+  // In a cluster, each entry has a node's address and the number of leading blocks that it holds.
+  std::vector<std::pair<std::string, size_t>> by_node;
 };
 
-// kUnkeep, of wire 4, ends only the pin that belongs to no session. kUnpinOwn, of wire 5, ends only
-// one of the caller's session. kPrefetchLater, of wire 5, leaves the blocks to node/prefetcher.h.
+// kUnkeep (wire version 4) releases only a persistent pin. kUnpinOwn (version 5) releases only a
+// pin of the caller's session. kPrefetchLater (version 5) queues the blocks for background
+// promotion (node/prefetcher.h).
 enum class KeyOperation : uint8_t {
   kRemove,
   kTouch,
@@ -172,63 +184,68 @@ enum class KeyOperation : uint8_t {
   kPrefetchLater
 };
 
-// The time limit of a pin (node/timed_pins.h).
+// PinLimit gives a pin a time limit (node/timed_pins.h).
 struct PinLimit {
-  Nanos ttl = 0;  // Zero stands for a pin without a limit.
+  Nanos ttl = 0;  // Zero means that the pin never expires.
   bool soft = false;
 };
 
 struct Removed {
   size_t count = 0;
-  std::vector<uint8_t> results{};  // as in wire::Applied; nodes before wire 4 give none
-  uint64_t reached =
-      0;  // In a cluster it is the sum of the epochs of the nodes that have applied it.
+  // Each key has the result bits of wire::Applied. Nodes before wire version 4 return none.
+  std::vector<uint8_t> results{};
+  // In a cluster, this sum of node epochs identifies the set of nodes that applied the removal.
+  uint64_t reached = 0;
 };
-class AllNodes;  // (client/all_nodes.h)
+class AllNodes;  // client/all_nodes.h defines this class.
 
 struct Listed {
   BlockKey key;
   uint64_t length;
   std::string text;
   bool pinned;
-  bool kept;  // Its pin belongs to no session.
+  bool kept;  // If set, the block has a persistent pin.
 };
 
-// A node's counters, under the names that Python's `Usage` has.
+// A UsageReport holds a node's counters, named as in Python's `Usage`.
 struct UsageReport {
   std::vector<std::pair<std::string, uint64_t>> counts;
   std::string pages;
 };
 
-// One network path to a node that has several, as `kvstore.NetworkPath` describes it.
+// A PathReport describes one of several network paths to a node (see `kvstore.NetworkPath`).
 struct PathReport {
   std::string node, address, nic, state, near;
   uint64_t sent_bytes = 0, received_bytes = 0, failures = 0;
 };
 
-// What is known of the connection to a node, and how it ends.
+// Endpoint describes, configures and closes the connection to a store.
 class Endpoint {
  public:
   virtual ~Endpoint() = default;
   virtual const char* name() const = 0;
-  virtual std::string reason() const = 0;  // why the node's memory is not shared
-  virtual bool local() const = 0;          // The node is in this process.
-  virtual bool quick() const = 0;          // A call without a copy never blocks.
-  virtual uint32_t version() = 0;          // the namespace's newest that is known here
+  virtual std::string reason() const = 0;  // Explains why shared memory is not in use.
+  virtual bool local() const = 0;          // Returns whether the node is in this process.
+  virtual bool quick() const = 0;          // Returns true if calls that copy no blocks never wait.
+  virtual uint32_t version() = 0;          // Returns the newest known version of the namespace.
   virtual uint64_t pool_bytes() = 0;
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
-  // Says that blocks on this GPU will come, so that pools on this host are pinned ahead of them.
-  // All calls take such blocks (BlockMemory::gpu). REQUIRES: the device is prepared.
+  // Announces that calls will pass blocks on this GPU, so that pools on this host are page-locked
+  // in advance. All calls accept GPU blocks (BlockMemory::gpu).
+  // REQUIRES: Device::prepare() has succeeded.
   virtual void use_gpu(const Device& device) = 0;
-  virtual std::string gpu_path() = 0;  // Describes how they move; it is empty before use_gpu().
+  // Describes how GPU blocks are transferred. The text is empty before use_gpu().
+  virtual std::string gpu_path() = 0;
   virtual std::vector<PathReport> paths() = 0;
-  // Says that from now on another client is about to read the chains that this one gets or puts.
+  // Announces that another client will soon read the chains that this one gets or puts from now on.
   virtual void begin_handovers() = 0;
-  // Says that its chains are of use only together, so the adaptive policy leaves them to LRU. That
-  // holds for the nodes and masters before this wire version.
+  // Asks servers older than wire version `before_wire` to evict this client's blocks by LRU instead
+  // of the adaptive policy. A client needs this if one hit requires several chains, such as one per
+  // KV group.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
-  virtual void set_block_tokens(uint32_t tokens) = 0;  // that a matched key stands for
+  // Sets how many tokens one matched key represents.
+  virtual void set_block_tokens(uint32_t tokens) = 0;
   virtual void wake() = 0;  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
 };
@@ -236,12 +253,13 @@ class Endpoint {
 class PutCalls {
  public:
   virtual ~PutCalls() = default;
-  // Does all steps. A version of 0 stands for the one that the node has.
+  // Reserves, writes and commits the blocks. A request with version 0 uses the node's current
+  // namespace version.
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                               const CallLimits& limits) = 0;
-  // Tries again for items that found no room, until the deadline if the call waits.
+  // Retries the items that found no space. If limits.waits is set, it tries until the deadline.
   virtual void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) = 0;
   // Writes the range of every granted item. REQUIRES: the range consists of whole parts.
   virtual Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
@@ -252,7 +270,8 @@ class PutCalls {
   virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                                       const CallLimits& limits) = 0;
 
-  // These two implement put() and write_and_commit() by the single steps above.
+  // A transport can use the next two methods to implement put() and write_and_commit() in terms of
+  // the individual steps above.
   PutOutcome put_in_steps(const PutRequest& request, const Memories& blocks,
                           const CallLimits& limits);
   PutOutcome write_then_commit(GrantBatch& grants, const Memories& blocks,
@@ -262,7 +281,8 @@ class PutCalls {
 class GetCalls {
  public:
   virtual ~GetCalls() = default;
-  // Does all steps. REQUIRES: the range is the whole block, or has a stride.
+  // Looks up, reads and releases the blocks.
+  // REQUIRES: the range is the whole block, or has a stride.
   virtual GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) = 0;
@@ -270,7 +290,8 @@ class GetCalls {
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                           const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
-  // Turns the leases into views. It fails if views hold too much already, or the leases have ended.
+  // Turns the leases into zero-copy views. Returns false if that would exceed the limit on viewed
+  // bytes, or if the leases have ended.
   virtual bool make_view(LeaseBatch& leases) = 0;
   virtual std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) = 0;
   virtual std::vector<Status> verify(LeaseBatch& leases) = 0;  // Checks each block's checksums.
@@ -278,39 +299,43 @@ class GetCalls {
   virtual std::shared_ptr<LeaseBatch> redeem(const Id& ticket) = 0;
 };
 
-// The calls that name blocks and move none of the caller's bytes.
+// KeyCalls has the calls that take keys but transfer no block bytes to or from the caller.
 class KeyCalls {
  public:
   virtual ~KeyCalls() = default;
-  // Counts the leading run after `skip` and touches nothing. With several ranks, a block counts if
-  // all its shards are stored.
+  // Counts the consecutive stored blocks after the first `skip`, without marking them as used. With
+  // several ranks, a block counts only if all its shards are stored.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
-  // Answers as `exists` does, for a scheduler that uses it in place of `match`: it also refreshes
-  // version(), and it throws system_error if nobody could be asked.
+  // Works like exists(), for a scheduler that uses it in place of match(). It also refreshes
+  // version(), and throws system_error if no server can be reached.
   virtual std::vector<bool> match_each(KeySpan keys) = 0;
-  // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). It throws as match_each.
+  // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). Throws system_error if
+  // no server can be reached.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
-  // Adds to the hit counts, without waiting for the server. One before wire 4 is told nothing.
+  // Adds to the server's hit statistics without waiting. Nothing is sent to a server before wire
+  // version 4.
   virtual void add_client_counters(wire::ClientCounters client_counters) = 0;
-  // Says where the leading run ends, and why. Unlike a match, it is not counted.
+  // Reports where the matched prefix ends, and why. The hit statistics do not count this call.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
   // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
   // call. REQUIRES: one caller at a time.
   virtual wire::Watched watch(KeySpan keys) = 0;
-  virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;  // Returns how many were stored.
-  virtual size_t pin_for(KeySpan keys, PinLimit limit) = 0;  // Returns how many it has pinned.
+  // Applies the operation to the keys, and returns how many stored blocks it applied to.
+  virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;
+  // Pins the blocks with a time limit, and returns how many were pinned.
+  virtual size_t pin_for(KeySpan keys, PinLimit limit) = 0;
   virtual Removed remove(KeySpan keys) = 0;
   virtual AllNodes* all_nodes() = 0;  // Returns null unless the store is a cluster.
-  // Has a cluster copy the blocks to the node at this address, or without one until they have their
-  // replicas, and waits until the deadline. Returns how many are there then.
+  // Asks a cluster to copy the blocks to the address `node` or, if that is empty, up to their
+  // replica count. Waits at most until the deadline, and returns how many blocks are in place.
   virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) = 0;
 };
 
-// A single node answers replicate() with this error.
+// Throws the error that replicate() gives on a single node.
 [[noreturn]] void throw_not_a_cluster();
 
-// The calls about a whole namespace or node.
+// AdminCalls has the calls that apply to a whole namespace or node.
 class AdminCalls {
  public:
   virtual ~AdminCalls() = default;
@@ -330,12 +355,13 @@ class Transport : public Endpoint,
                   public KeyCalls,
                   public AdminCalls {
  public:
-  ReadCounts read_counts{*this};  // Whoever makes a user's calls tells it of them.
+  // The code that runs a user's lookups and reads must report them to read_counts.
+  ReadCounts read_counts{*this};
 };
 
 // ---- calls in chunks
 
-// A call with an idle timeout makes progress each time this much host memory has moved.
+// A call with an idle timeout records progress each time it has moved this much host memory.
 inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
 
 // Returns the end of the longest run of blocks from `first` on that has at most `bytes_max`; the
@@ -355,27 +381,28 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
   for (const size_t i : wanted) picked.push_back(all[i]);
   return picked;
 }
-// Returns the put of blocks [first, end); it names all keys before them as skipped.
+// Returns a request that puts only blocks [first, end), with all earlier keys as its skipped
+// prefix.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
-// Puts one chunk after the other, each as a put of its own, so that a deadline cuts off only the
-// last. `end_of` says where the chunk that begins at `first` ends. The blocks behind a chunk that
-// failed are not tried and get its status.
+// put_in_chunks() sends each chunk as a separate put, so that a timeout does not lose earlier
+// chunks. end_of(first) returns the end of the chunk that starts at `first`. The blocks after a
+// failed chunk are not tried, and get that chunk's status.
 using ChunkEnd = std::function<size_t(size_t first)>;
 using PutChunk =
     std::function<PutOutcome(const PutRequest& chunk, size_t first, size_t end, const CallLimits&)>;
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
-// Fills the blocks of a call from `first` on, as GetCalls::get or read do.
+// A Fetch callback fills a call's blocks from index `first` on, like GetCalls::get() or read().
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
-// Gets one chunk after the other, until the call is over.
+// get_in_chunks() reads one chunk after another, and stops early on timeout or cancellation.
 using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;
 GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
                          const GetChunk& get_chunk);
 
-// Thrown by a removal or a clear that a restart of the node would undo.
+// A removal or clear throws NotJournaled if a restart of the node could undo it.
 struct NotJournaled : std::system_error {
   explicit NotJournaled(const std::string& nodes = "")
       : std::system_error(
