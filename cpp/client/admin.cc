@@ -42,7 +42,7 @@ AdminClient::AdminClient(std::vector<Address> addresses, const Token& token, Nan
   options.part_bytes = 1;
   options.path = PathKind::kTcp;
   options.timeout = options.locate = timeout;
-  options.wait = false;  // So the handshake has no more than the timeout.
+  options.wait = false;  // Disable `wait`, which would let the handshake outlast `timeout`.
   Failure failure;
   session_ = NodeSession::connect(options, std::make_shared<MaintenanceThread>(), &failure);
   if (failure.io == Io::kDone) return;

@@ -1,6 +1,6 @@
-// The client of the tools: it asks a node or a master what belongs to no namespace. It has a session
-// as every client has, and so fails over between masters, and between a node's paths.
-// Its calls throw system_error. Threads: any.
+// AdminClient sends the command-line tools' requests, which need no namespace, to a node or master.
+// It uses an ordinary session, so it fails over between masters and between a node's paths.
+// Threads: all methods are thread-safe. Failed calls throw system_error.
 #pragma once
 
 #include "client/exchange.h"
@@ -10,18 +10,20 @@ namespace kvstore {
 
 class AdminClient {
  public:
-  // `addresses` are those of a cluster's masters, or of one node. `timeout` bounds each request.
+  // `addresses` lists a cluster's masters, or one node. `timeout` applies to each request.
   AdminClient(std::vector<Address> addresses, const Token& token, Nanos timeout);
 
   const NodeSession& session() const { return *session_; }
-  std::string name() const { return session_->address().text(); }  // of the server that answers
+  // Returns the address of the connected server.
+  std::string name() const { return session_->address().text(); }
 
-  wire::NodesAre nodes();  // A single node describes itself as a master would.
+  wire::NodesAre nodes();  // Lists the cluster's nodes. A single node lists only itself.
   wire::Draining drain(const wire::Drain& request);
   wire::SessionsAre sessions();
   wire::HitStatsReply hit_stats();
   wire::Recorded record();
-  std::string call(std::string request);  // (kvstore/master/calls.py)
+  // Sends an operator's request to the master; kvstore/master/calls.py defines the requests.
+  std::string call(std::string request);
 
  private:
   template <class Answer>

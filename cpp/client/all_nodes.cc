@@ -9,7 +9,8 @@ namespace {
 
 using Answer = Removal::Answer;
 
-constexpr size_t kInTurnMax = 2;  // So many nodes that answer are called without further threads.
+// Up to this many healthy nodes are called sequentially, without starting threads.
+constexpr size_t kInTurnMax = 2;
 
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
 
@@ -19,7 +20,7 @@ void report_failure(const Removal& removal, NodeSession& master) {
   master.queue_counters(std::move(client_counters), false);
 }
 
-// The values of the leading keys, up to the first that has gone meanwhile.
+// Reads the keys' values from one node, stopping at the first that is missing or unreadable.
 std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) try {
   const auto leases = client.lookup(keys, 0, true);
   std::vector<std::vector<uint8_t>> values;
@@ -37,7 +38,7 @@ std::vector<std::vector<uint8_t>> values_at(NodeClient& client, KeySpan keys) tr
   client.release(*leases);
   return values;
 } catch (const std::system_error&) {
-  return {};  // The node has gone meanwhile.
+  return {};  // The node has become unreachable.
 }
 
 }  // namespace
@@ -52,8 +53,11 @@ Removed AllNodes::remove(KeySpan keys) {
   return removed;
 }
 
-// A copy that is under way may carry a pin from a node that the unpin has not reached to one that
-// it has. Once all have had it, a second pass ends those.
+// An unpin takes two passes, because it can race with a copy between nodes:
+//   1. Node B applies the unpin.
+//   2. Node A, which has not applied it yet, copies the pinned block to B.
+//   3. A applies the unpin, but B's new copy is still pinned.
+//   4. The second pass releases the pin on B.
 size_t AllNodes::unpin(KeySpan keys) {
   map_.require_known(map_.master().default_wait(), "nothing was changed");
   const Removed ended = apply(Removal::Kind::kUnpin, KeyOperation::kUnpin, keys);
@@ -65,8 +69,8 @@ size_t AllNodes::unpin(KeySpan keys) {
   return ended.count;
 }
 
-// A key counts once, however many nodes hold it. Nodes before wire 4 give only a count, which is
-// then bounded by the keys that the index has.
+// A key counts once, however many nodes hold it. Nodes before wire version 4 return only a total,
+// so the sum is capped at the number of keys found in the master's index.
 Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys) {
   std::unordered_set<BlockKey, HashKey> indexed;
   const bool any_older = std::ranges::any_of(
@@ -103,8 +107,8 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   return removed;
 }
 
-// The master chooses the next version, so that all nodes have the same. A master that has just
-// started may be behind the nodes, and is then asked again.
+// The master chooses the next namespace version, so that all nodes agree on it. If a node already
+// has a newer version, as can happen after a master restart, the master is asked again.
 uint32_t AllNodes::clear() {
   wire::Cleared next;
   std::mutex mutex;
@@ -112,7 +116,7 @@ uint32_t AllNodes::clear() {
   do {
     NodeSession& master = map_.master();
     const Deadline wait = master.default_wait();
-    map_.refresh(wait);  // A silent master is noticed here, in time to ask another.
+    map_.refresh(wait);  // The refresh detects an unresponsive master early enough to try another.
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
           io == Io::kRefused ? master.last_error() : "the master does not answer";
@@ -185,7 +189,7 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
   }
 }
 
-// Calls the nodes in parallel. One that has no session yet is waited for until `until`.
+// Calls the nodes in parallel. Waits for an unconnected node at most until the deadline `until`.
 std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nanos until,
                                         bool waits_for_suspects, const Call& call) {
   std::vector<Answer> answers(members.size());
@@ -232,7 +236,7 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// The put that follows need not ask the master again for keys that nobody has.
+// If no node holds any of the keys, that is cached, so the following put need not ask the master.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {
@@ -274,7 +278,7 @@ bool AllNodes::raise_counter(uint64_t list) {
 
 std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reached) {
   const ClusterMap::Members members = map_.members();
-  // A later put must look for a value.
+  // Drop cached "not stored" entries, so that a later put checks for an existing value.
   for (const BlockKey& key : keys) {
     if (map_.cached(key) == ClusterMap::kNobody) map_.remember(key, ClusterMap::kUnknown);
   }

@@ -1,6 +1,6 @@
-// The calls that must reach every member of a cluster. It does the I/O for the step machines of
-// removal.h and upsert.h, on the sessions that all other calls use.
-// Its calls throw system_error. Threads: any.
+// AllNodes runs the calls that must reach every member of a cluster. It does the I/O for the state
+// machines in removal.h and upsert.h, over the client's ordinary sessions.
+// Threads: all methods are thread-safe. Failed calls throw system_error.
 #pragma once
 
 #include "client/cluster_map.h"
@@ -15,33 +15,36 @@ class AllNodes {
   AllNodes(ClusterMap& map, SessionPins& pins) : map_(map), pins_(pins) {}
 
   Removed remove(KeySpan keys);
-  size_t unpin(KeySpan keys);  // It ends kept pins; session_pins.h ends the others.
+  size_t unpin(KeySpan keys);  // Releases persistent pins. SessionPins releases all other pins.
   uint32_t clear();
 
   // ---- the steps of an upsert
   struct Look {
     UpsertView view;
-    uint64_t list = 0;  // It is another for each list of nodes.
+    uint64_t list = 0;  // This version changes whenever the list of nodes does.
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  bool raise_counter(uint64_t list);  // Returns false, and raises nothing, if the list has changed.
-  // Says under which keys two nodes hold different bytes. All are disputed unless
-  // the nodes of Removed::reached answer, or without a removal all.
+  // Raises the upsert counter on all nodes. Does nothing and returns false if the node list no
+  // longer has the version `list`.
+  bool raise_counter(uint64_t list);
+  // Returns for each key whether two nodes may hold different bytes. All keys count as conflicting
+  // unless exactly the expected nodes answer: those in `reached` (see Removed::reached), or all
+  // nodes if it is not given.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
   using MemberPtr = ClusterMap::MemberPtr;
   using Call = std::function<Removal::Answer(NodeClient&)>;
   Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
-  // Returns what Removed::reached has.
+  // Runs a removal to completion, and returns the sum of the epochs of the nodes that applied it.
   uint64_t run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
   std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
                                          bool waits_for_suspects, const Call& call);
   wire::Located settled_list(KeySpan keys);
 
   ClusterMap& map_;
-  SessionPins& pins_;  // A removal ends the pins of its blocks.
+  SessionPins& pins_;  // Removing a block also drops this client's pins on it.
   std::atomic<uint64_t> counter_raised_on_{0};
 };
 

@@ -8,7 +8,8 @@
 namespace kvstore {
 namespace {
 
-// An engine's step takes milliseconds; querying an event costs a few microseconds.
+// Polling is cheap: an engine step takes milliseconds, and querying a CUDA event takes
+// microseconds.
 constexpr std::chrono::microseconds kEventPoll{50};
 
 // Waits until the GPU has done the work that was submitted before the call.
@@ -25,8 +26,9 @@ Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, bool* wa
   return Status::kOk;
 }
 
-// Calls `move` with the marked blocks and returns kOk, or else says why nothing has moved. A save
-// waits for the engine first, so that it holds no slots meanwhile.
+// Tags the blocks with a GpuCall and passes them to `move`. Returns kOk, or the reason why nothing
+// was moved. A save waits for the engine's CUDA streams first, so that it holds no slots while
+// waiting.
 Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
                    GpuFlow flow, const CallLimits& limits, std::string* error,
                    const std::function<void(const Memories&)>& move) {

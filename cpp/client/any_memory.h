@@ -1,10 +1,10 @@
-// Puts and gets of blocks in any memory, as the bindings make them.
+// The Python bindings call these functions to put and get blocks in host or GPU memory.
 //
-// Blocks on a GPU go to the transport whole, marked with their GpuCall, and each node's data path
-// moves its share in its own way. A save first waits for the engine's streams. A load looks up and
-// fetches meanwhile, and waits only before its first copy to the GPU. Blocks in host
-// memory go to the transport as they are, in chunks only if the call has an idle timeout.
-// Threads: any.
+// GPU blocks are tagged with their GpuCall and passed to the transport in one call; each node's
+// data path decides how to move them. A save first waits for the engine's CUDA streams. A load
+// starts fetching at once, and waits only before its first copy to the GPU. Host blocks are passed
+// on unchanged, and are split into chunks only if the call has an idle timeout.
+// Threads: any thread may call these functions.
 #pragma once
 
 #include <functional>
@@ -16,25 +16,26 @@
 
 namespace kvstore {
 
-// The GPU that has a call's blocks, and events for the work on their CUDA streams before the call.
+// DeviceUse holds the GPU of a call's blocks, and CUDA events for the work that the call must wait
+// for.
 struct DeviceUse {
   const Device* device = nullptr;
   std::vector<std::unique_ptr<DeviceEvent>> marks;
 };
 
-// `gpu` is null for host memory. If the GPU fails, the outcome has a `device_error`, and what was
-// put before stays.
+// `gpu` is null for host memory. If the GPU fails, the outcome has a `device_error`, and blocks
+// that were already committed stay stored.
 PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const DeviceUse* gpu, const CallLimits& limits);
 GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
                       const DeviceUse* gpu, ByteRange range, const CallLimits& limits);
 
-// As PutCalls::write.
+// Works like PutCalls::write(), for blocks in host or GPU memory.
 Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& blocks,
                     const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
                     std::string* device_error);
 
-// `fetch` fills the blocks from `first` on, as GetCalls::get or read do.
+// Fills host or GPU blocks by calling `fetch`, which works like GetCalls::get() or read().
 GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,
                        const CallLimits& limits, const Fetch& fetch);
 

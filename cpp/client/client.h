@@ -1,13 +1,13 @@
-// The client of a node or a cluster in other processes. This is the folder's entry point.
-//   node_client.h     the calls of a store as messages to one node, and the seam to the data paths
-//   path_*.cc         how blocks move: over shared memory, TCP or UCX
-//   node_session.h    the session with one server: handshake, connections, health and paths
-//   connect.cc        which of the two clients an address gets
-//   cluster_client.h  replication and failover over the nodes of cluster_map.h
-//   all_nodes.h       removals and upserts, which must reach every member
-//   admin.h           the client of the tools
-//   any_memory.h      puts and gets of any memory, the GPU's included
-//   transfers.h       calls in the background
+// This header is the entry point to the client of a remote node or cluster. The main parts are:
+//   node_client.h     turns store calls into messages to one node
+//   path_*.cc         move blocks over shared memory, TCP or UCX
+//   node_session.h    keeps the session with one server: handshake, connections, health and paths
+//   connect.cc        chooses between the node client and the cluster client
+//   cluster_client.h  replicates and fails over between the nodes in cluster_map.h
+//   all_nodes.h       runs removals and upserts, which must reach every member
+//   admin.h           serves the command-line tools
+//   any_memory.h      puts and gets blocks in host or GPU memory
+//   transfers.h       runs calls in the background
 #pragma once
 
 #include "client/node_session.h"
@@ -15,7 +15,7 @@
 
 namespace kvstore {
 
-// Returns the client of whoever answers at the address, a node or a master; null after a failure.
+// Connects to the node or master at options.address. Returns null and sets `failure` on error.
 std::unique_ptr<TransportChoice> connect(ClientOptions options, unsigned copy_threads,
                                          Failure* failure);
 

@@ -1,4 +1,4 @@
-// These steps are shared by the parts of a ClusterClient. Any thread may call them.
+// The parts of ClusterClient share these functions. Any thread may call them.
 #pragma once
 
 #include <algorithm>
@@ -30,7 +30,8 @@ inline std::vector<bool> held_anywhere(ClusterMap& map, KeySpan keys, const Dead
   return held;
 }
 
-// Calls the nodes that answer, one after the other, until `done`. Late ones come last.
+// Calls each reachable node in turn until done() returns true. Nodes that are not answering at the
+// moment are tried last.
 inline void at_reachable(ClusterMap& map, const std::function<void(NodeClient&)>& call,
                          const std::function<bool()>& done = {}) {
   const Deadline wait = map.master().default_wait();
@@ -46,7 +47,8 @@ inline void at_reachable(ClusterMap& map, const std::function<void(NodeClient&)>
     try {
       if (client != nullptr) call(*client);
     } catch (const std::system_error&) {
-      if (client->session().answers()) throw;  // Otherwise it has gone meanwhile.
+      // A node that has become unreachable is skipped; other errors go to the caller.
+      if (client->session().answers()) throw;
     }
   }
 }

@@ -1,4 +1,4 @@
-// The calls of a cluster's client that go to many nodes (cluster_client.h).
+// This file implements the ClusterClient calls that go to many nodes.
 #include "client/cluster_client.h"
 
 #include <algorithm>
@@ -16,7 +16,8 @@ wire::GroupsMatched ClusterClient::match_groups(const wire::MatchGroups& questio
   return matched ? std::move(*matched) : match_groups_by_keys(*this, question);
 }
 
-// A node of this host that joins later is pinned from its first call on.
+// Starts page-locking the pools of the nodes on this host. The pool of a node that joins later is
+// page-locked at its first GPU transfer.
 void ClusterClient::use_gpu(const Device& device) {
   if (gpu_.exchange(&device) != nullptr) return;
   for (const MemberPtr& member : map_.members()) {
@@ -25,7 +26,7 @@ void ClusterClient::use_gpu(const Device& device) {
   }
 }
 
-// Nodes with the same path are named together.
+// The description groups the nodes that use the same GPU transfer method.
 std::string ClusterClient::gpu_path() {
   if (gpu_.load() == nullptr) return "";
   std::map<std::string, std::string> nodes_by_path;
@@ -62,7 +63,8 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// A node that does not answer, or is older than wire 3, has nothing. Its return is a change.
+// A node that is unreachable or older than wire version 3 is treated as empty. The result asks for
+// a resync whenever the set of answering nodes changes.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -93,8 +95,8 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-// A key counts once, however many nodes hold it. A session's pin at a node that does not answer its
-// unpin ends with that session.
+// A key counts once, however many nodes hold it. If a node does not answer an unpin, the session's
+// pin there lasts until the session ends.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
@@ -112,7 +114,7 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
   map_.require_known(wait, "nothing was changed");
   for (Run& run : map_.locate_all(keys, wait)) {
     if (run.holders.empty()) run.holders = std::move(run.late);
-    // A get needs only one replica in DRAM.
+    // Prefetch only one replica, since a get needs only one in DRAM.
     if (operation == KeyOperation::kPrefetchLater && !run.readers.empty())
       run.holders = {run.readers.front()};
     std::ranges::copy(left.first(run.blocks),
@@ -124,7 +126,8 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
     size_t most = 0;
     map_.await_any(holders, wait);
     std::vector<SessionPins::Pinned> pinned;
-    std::exception_ptr failure;  // A holder that falls silent is skipped if another one answers.
+    // An unresponsive node is an error only if no other holder of the blocks answers.
+    std::exception_ptr failure;
     bool has_answer = false;
     for (const MemberPtr& member : holders) {
       const auto client = map_.client_of(*member);
@@ -164,7 +167,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  // Asking takes no longer than the call may, or else than a match.
+  // Requests may take until the call's deadline, but always get at least the match timeout.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});

@@ -1,10 +1,10 @@
-// ClusterClient is the Transport to a cluster. It hands each call to the part that has that job:
-//   ClusterWriter   puts blocks, until `replicas` nodes have them
+// ClusterClient is the Transport to a cluster. It forwards most calls to one of its parts:
+//   ClusterWriter   puts blocks until `replicas` nodes have them
 //   ClusterMatcher  finds which blocks are stored
 //   ClusterReader   gets and leases blocks, and fails over between their replicas
-//   AllNodes        removes, unpins and clears, which must reach every node
-// All parts share one ClusterMap. ClusterClient itself sends pins and inspections to many nodes.
-// Threads: any.
+//   AllNodes        runs removals, unpins and clears, which must reach every node
+// All parts share one ClusterMap. ClusterClient itself handles pins and status queries.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <memory>
@@ -34,15 +34,18 @@ class ClusterClient final : public Transport {
   std::string reason() const override { return {}; }
   bool local() const override { return false; }
   bool quick() const override { return false; }
-  void wake() override {}  // A call that waits for a socket checks `cancelled` by itself.
-  uint32_t version() override { return 0; }  // Each node uses its own.
+  // wake() has nothing to do, because calls that wait on a socket poll `cancelled`.
+  void wake() override {}
+  // Version 0 lets each node use its own current namespace version.
+  uint32_t version() override { return 0; }
   Loans& loans() override { return loans_; }
-  uint64_t pool_bytes() override;  // of the largest node
+  uint64_t pool_bytes() override;  // Returns the pool size of the largest node.
   uint64_t view_bytes_max() override;
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
   std::vector<PathReport> paths() override;
-  // The sessions with the nodes take these two from the master's.
+  // The next two settings are stored in the master's session, and node sessions copy them from
+  // there.
   void begin_handovers() override { map_.master().hands_over.store(true); }
   void evict_by_lru(uint16_t before_wire) override { map_.master().evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
@@ -51,7 +54,8 @@ class ClusterClient final : public Transport {
                  const CallLimits& limits) override {
     return writer_.put(request, blocks, limits);
   }
-  // A put in parts stays with the node that has granted it; its replicas are copied from there.
+  // A put made of separate reserve, write and commit calls goes to a single node. Further replicas
+  // are copied from that node.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                       const CallLimits& limits) override {
     return writer_.reserve(request, limits);
@@ -88,7 +92,7 @@ class ClusterClient final : public Transport {
   wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override { return matcher_.exists(keys); }
   std::vector<bool> match_each(Keys keys) override { return matcher_.match_each(keys); }
-  // It always leases the leading run.
+  // A cluster lookup ignores `run`, and always stops at the first missing block.
   std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool /*run*/) override {
     return reader_.lookup(keys, skip);
   }
@@ -133,7 +137,8 @@ class ClusterClient final : public Transport {
   ClusterMatcher matcher_{map_};
   ClusterReader reader_{map_};
   Loans loans_;
-  std::atomic<uint64_t> watched_{0};  // the sum of the epochs of the nodes that answered last
+  // This sum of node epochs identifies the set of nodes that answered the last watch().
+  std::atomic<uint64_t> watched_{0};
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};
 };

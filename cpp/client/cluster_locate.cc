@@ -1,4 +1,4 @@
-// Where a cluster's blocks are, and where they go (cluster_map.h).
+// This part of ClusterMap locates stored blocks and chooses nodes for new ones.
 #include <algorithm>
 #include <random>
 #include <system_error>
@@ -11,8 +11,10 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kNodesAskedMax = 32;  // when the master does not answer
-// A run is read from so many replicas at most, and so many blocks from each at least.
+// When the master does not answer, a lookup asks at most this many nodes directly.
+constexpr size_t kNodesAskedMax = 32;
+// A run of blocks is read from at most kReadersMax replicas, each of which serves at least
+// kReaderBlocksMin blocks.
 constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
 
 size_t random_below(size_t end) {
@@ -34,12 +36,14 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
   return blocks;
 }
 
-// While the nodes can answer instead, the master has a short turn, or more if its last answer needed
-// that. It has no turn if it is away, or too far away for this call.
+// Returns the master's time budget for a lookup. The budget is short if the nodes can be asked
+// instead, and grows with the master's last round trip. Returns nullopt if the master is down or
+// too slow for this call.
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
-  // As at a single node, a match does not wait for a server that is silent already.
+  // With no nodes known, the master gets the whole timeout. The exception is a match, which never
+  // waits for a server that is already unresponsive.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
@@ -47,14 +51,15 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   return turn;
 }
 
-// The nodes' word on a missing block is not final: one may be new, and of many only some are asked.
+// A miss reported by the nodes is checked with the master, because this client may not know every
+// node, and asks only some in a large cluster.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
   Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
-  Deadline half = wait;  // The caller needs the rest for the blocks.
+  Deadline half = wait;  // Half of the remaining time is left for reading the blocks.
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half).runs;
 }
@@ -74,7 +79,7 @@ bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
          std::ranges::none_of(located->runs, is_held);
 }
 
-// The master has counted what it knows to be held, also where this client cannot get it.
+// Reports the hits that the master has counted but that are on nodes this client cannot reach.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;
   wire::ClientCounters client_counters;
@@ -87,11 +92,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Unmapping a dead node's pool may have taken the time that its successor's connection needs.
+  // Allow at least one more match timeout for connecting to nodes, because unmapping a dead node's
+  // pool may have used up the original one.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // They may fill its gaps.
+    // Ask again without stopping at the first miss, since nodes that the master has not heard from
+    // may hold the missing blocks.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -107,7 +114,8 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   return answer;
 }
 
-// A holder that does not answer here costs another round trip, in which it does not count.
+// If the reply names a node that this client cannot reach, the request is repeated without that
+// node.
 std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGroups& question,
                                                              uint16_t rank,
                                                              std::span<const BlockKey> head) {
@@ -198,23 +206,25 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // A master before wire 4 tells the disks' ids only with all nodes.
+  // Version 0 requests the full node list, because a master before wire version 4 reports disk ids
+  // only with that list.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
   wire::Located located;
-  uint64_t answered_by = 0;  // Each master numbers the nodes in its own way.
+  // Node numbers differ between masters, so a reply from a previous master is discarded.
+  uint64_t answered_by = 0;
   Nanos took = 0;
   if (master_->ask(message, &located, wait, true, &answered_by, &took) != Io::kDone ||
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
-  settled_.store(
-      located.settled);  // It follows the members, so that no thread sees an empty cluster.
+  // settled_ is set after the members, so that no thread mistakes the cluster for empty.
+  settled_.store(located.settled);
   has_map_.store(true);
-  // A question without keys does not show that one with keys is quick again.
+  // A fast reply to a request without keys does not prove that real lookups are fast again.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -224,7 +234,7 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   return located;
 }
 
-// Adds what the nodes say to the runs that are `known`.
+// Asks the nodes directly which keys they hold, and merges their answers with the runs in `known`.
 std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> keys, bool run,
                                                    Nanos until, Members asked,
                                                    const std::vector<Run>& known) {
@@ -257,15 +267,16 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   return runs;
 }
 
-// A healthy holder is nearer than a suspect, a fast one than a slow one, DRAM than SSD, and this host
-// than another.
+// Returns a sort key for choosing a replica. In order of priority, it prefers a healthy node, a
+// fast node, DRAM over SSD, and this host.
 std::tuple<bool, bool, bool, bool> ClusterMap::distance(const Run& run,
                                                         const MemberPtr& member) const {
   return {member->suspect.load(), member->gets.slow() && member->gets.avoided(monotonic_now()),
           std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
 }
 
-// Among the nearest it prefers the previous block's node, then the least busy; else chance decides.
+// Among equally near replicas, prefers the previous block's node and then the least busy one. Ties
+// are broken at random.
 ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
                                          const MemberPtr& previous) const {
   const auto rank = [&](const MemberPtr& member) {
@@ -293,7 +304,7 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
                      one->suspect.load() || load.draining || out_of_reach, load,
                      one->puts.avoided(now)});
   }
-  // Free space that is too small for the put does not count while another node has enough.
+  // If any node has enough free space for the whole put, nodes with too little are treated as full.
   const auto fits = [&](const Candidate& node) {
     return !node.suspect && !node.slow && node.load.free_bytes / 9 * 8 >= bytes;
   };
@@ -310,7 +321,8 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
 
 // ---- the location cache ------------------------------------------------------------------------
 
-// While the master is away, what is remembered is the best that there is.
+// Cached locations do not expire while the master is unreachable, since nothing better is
+// available.
 void ClusterMap::expire() {
   const auto generation = static_cast<uint64_t>(monotonic_now() / timing.cluster.location_ttl);
   if (generation != generation_.load(std::memory_order_relaxed) && master_->answers())
@@ -333,8 +345,8 @@ uint32_t ClusterMap::cached(const BlockKey& key) const {
                                                      : kUnknown;
 }
 
-// Chooses who each run is read from, and remembers that, and the first block that was not found.
-// A long run is shared among replicas that are equally near, unless their memory is mapped here.
+// Chooses the nodes to read each run from, and caches that choice and the first missing block. A
+// long run is split among equally near replicas, unless it can be read through shared memory.
 void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs) {
   expire();
   size_t at = 0;
@@ -345,7 +357,7 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // A node of wire 1 has no tickets for a share of a hit.
+    // Runs are not split if a holder speaks wire version 1, whose lease tickets cannot span nodes.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

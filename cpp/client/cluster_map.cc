@@ -1,4 +1,4 @@
-// The members of a cluster, and how fast they are (cluster_map.h).
+// This part of ClusterMap tracks the cluster's members and their speeds.
 #include "client/cluster_map.h"
 
 #include <algorithm>
@@ -101,7 +101,8 @@ std::string ClusterMap::why_unknown() const {
               : master_->last_error());
 }
 
-// Only a fresh list of a master before wire 4 says which nodes keep blocks.
+// With a master before wire version 4, only a fresh list shows which nodes keep blocks across
+// restarts. Without such a list, assume that every node keeps them.
 MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
@@ -118,7 +119,7 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_re
     list.member_records = member_records->member_records;
     list.complete_in = member_records->complete_in;
     list.forgotten = member_records->forgotten;
-    // Another thread has had another list meanwhile.
+    // If another thread has installed a different list, mark this one incomplete to force a retry.
     if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
@@ -151,7 +152,7 @@ void ClusterMap::fetch_in_background() {
     if (!kept_) maintenance_->add(this, round);
     kept_ = true;
     if (master_->answers()) maintenance_->wake(this);
-  } catch (const std::system_error&) {  // There is no thread; the next look-up tries again.
+  } catch (const std::system_error&) {  // No thread could be started. The next lookup tries again.
     fetch_wanted_.store(false);
   }
 }
@@ -178,8 +179,8 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
   return at == members_.end() || number == kUnknown || number == kNobody ? nullptr : *at;
 }
 
-// A node is known by its epoch, because a master that has restarted gives it another number. Nodes
-// that a new master has not heard from stay members.
+// Nodes are identified by epoch, because a restarted master renumbers them. Nodes that a new master
+// has not heard from yet remain members.
 void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
   const uint64_t master = master_->epoch();
   Members replaced;  // The old members' sessions close after the lock is released.
@@ -201,7 +202,7 @@ void ClusterMap::update_members(const wire::Located& located, uint64_t asked_ver
   loads_at_.store(monotonic_now());
 }
 
-// Installs the master's list of members, and returns the list before. REQUIRES: mutex_ is held.
+// Installs the master's member list, and returns the previous one. REQUIRES: mutex_ is held.
 ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
                                                 const NodeStates& states, uint64_t master) {
   Members fresh;
@@ -216,7 +217,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // A master with durable members lists all that may come back.
+    // A master that stores the membership durably lists every node that may return, so unlisted
+    // nodes can be dropped.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -233,8 +235,9 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   return fresh;
 }
 
-// Returns the known member if it still describes this node, and otherwise a new one, which keeps the
-// open connection where it can. REQUIRES: mutex_ is held.
+// Returns the existing Member if it still describes this node. Otherwise creates a new one, which
+// reuses the open connection if possible.
+// REQUIRES: mutex_ is held.
 ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
                                              const wire::Route& route) const {
   const auto same = std::ranges::find(members_, node.epoch, epoch_of);
@@ -253,7 +256,8 @@ ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
   return member;
 }
 
-// Returns the members that the master has not heard from, as long as one of them still answers here.
+// Returns the members that the master has not heard from. They are dropped once none of them
+// answers this client, or after timing.cluster.master_doubt.
 ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
@@ -267,7 +271,7 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
   if (doubts && std::ranges::any_of(members, lives)) return members;
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
-  lock.unlock();  // Their sessions close with `members`.
+  lock.unlock();  // The dropped members' sessions close outside the lock, with `members`.
   return {};
 }
 
@@ -291,7 +295,7 @@ std::shared_ptr<NodeClient> ClusterMap::client_of(Member& member, Nanos until) {
     options.reader = host_;
     options.member = true;
     options.on_this_host = is_local(member);
-    options.wait = false;  // The node may come back.
+    options.wait = false;  // Keep the session even if the node is down, since it may return.
     Failure failure;
     try {
       auto session = NodeSession::connect(options, maintenance_, &failure);
@@ -326,7 +330,8 @@ std::string ClusterMap::last_error(Member& member) {
   return member.client == nullptr ? "" : member.client->session().last_error();
 }
 
-// A dead node's memory is gone: another process at its address would be another node.
+// Returns whether nothing listens at the node's address, which means that its process has ended. A
+// new process at that address would be a different member.
 bool ClusterMap::is_dead(Member& member) {
   const std::lock_guard lock(member.mutex);
   return member.client != nullptr &&
@@ -340,7 +345,8 @@ bool ClusterMap::is_late(Member& member) {
 
 // ---- how fast members are ----------------------------------------------------------------------
 
-// The median, of nodes that are not slow themselves. Shared memory is no measure for a network.
+// Returns the median time that the other nodes take for `bytes`, ignoring slow ones. A node on the
+// network is not compared with nodes that use shared memory.
 Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const {
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {

@@ -1,12 +1,15 @@
-// What a client knows of a cluster: its members, and where blocks are.
+// ClusterMap is a client's view of a cluster: its member nodes, and the locations of blocks.
 //
-// The master is asked where blocks are. It has all of the caller's time while no node is known, and
-// otherwise its turn (turn_within()); then the nodes are asked, and the keeper fetches the map.
-// The location cache remembers where a block was last seen. A wrong entry costs a miss at that
-// node, after which the master is asked. All entries expire each second, so that new replicas are
-// found.
-// Threads: any.
-// Owns: the session with the master, and a client of each node that was needed.
+// A block is located as follows:
+//   1. The location cache names the node where the block was last seen. A stale entry only costs a
+//      miss on that node. All entries expire every second, so that new replicas are found.
+//   2. Otherwise the master is asked. It gets a limited time budget (its "turn"), or the caller's
+//      whole timeout if no node is known yet.
+//   3. If the master does not answer in time, the nodes are asked directly, and the maintenance
+//      thread refreshes the map.
+//
+// Threads: all methods are thread-safe.
+// Ownership: the map owns the session with the master, and a client for each node used so far.
 #pragma once
 
 #include <atomic>
@@ -30,21 +33,25 @@ namespace kvstore {
 
 class ClusterMap {
  public:
-  // One epoch of a node.
+  // A Member represents one run of a node's process. A restarted node is a new Member.
   struct Member {
-    wire::ClusterNode node;                         // It is constant.
-    wire::Route route{};                            // This too.
-    uint64_t host = 0;                              // This too.
-    std::atomic<bool> suspect{false};               // or draining
-    std::atomic<bool> keeps{false}, fenced{false};  // as in wire::ClusterNode
-    std::atomic<uint32_t> busy{0};                  // this client's calls that are under way there
+    wire::ClusterNode node;  // `node`, `route` and `host` never change once they are set.
+    wire::Route route{};
+    uint64_t host = 0;
+    std::atomic<bool> suspect{false};  // A suspect node is unresponsive or draining.
+    // `keeps` means that the node's blocks may survive a restart. `fenced` means that the node may
+    // have missed removals, and must not be read.
+    std::atomic<bool> keeps{false}, fenced{false};
+    std::atomic<uint32_t> busy{0};  // `busy` counts this client's running calls to the node.
     Speed puts, gets;
-    std::atomic<bool> mapped{false};  // Its last call went through shared memory.
+    std::atomic<bool> mapped{false};  // If set, the last call to the node used shared memory.
     std::mutex mutex;
-    std::shared_ptr<NodeClient> client;  // It is guarded by mutex, and null until it is needed.
-    Nanos complains_at = 0;              // It is guarded by mutex.
-    uint64_t listed_by =
-        0;  // the epoch of the last master that knew it; guarded by the map's mutex
+    // The client is created on first use. `mutex` guards the pointer.
+    std::shared_ptr<NodeClient> client;
+    // The node is not reported as unreachable again before this time. `mutex` guards the field.
+    Nanos complains_at = 0;
+    // The last master that listed the node had this epoch. ClusterMap::mutex_ guards the field.
+    uint64_t listed_by = 0;
 
     NodeLoad load() const;
     void set_load(const NodeLoad& load);
@@ -53,26 +60,26 @@ class ClusterMap {
     mutable std::mutex load_mutex_;
     NodeLoad load_;
   };
-  // A member counts as busy while one of these lives.
+  // Busy counts one call in progress on a member for as long as it is in scope.
   struct Busy {
     explicit Busy(Member& at) : member(at) { member.busy.fetch_add(1); }
     ~Busy() { member.busy.fetch_sub(1); }
     Member& member;
   };
-  // Makes a call that moves about `bytes`, and notes how long it takes. The call returns how many it
-  // has moved, or 0 if its time says nothing of the node.
+  // timed() runs `call`, which transfers about `bytes`, and records the node's speed. `call`
+  // returns the number of bytes moved, or 0 if its duration should be ignored.
   using Direction = Speed Member::*;
   void timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
              const std::function<uint64_t()>& call);
   using MemberPtr = std::shared_ptr<Member>;
   using Members = std::vector<MemberPtr>;
-  // Consecutive blocks that the same nodes hold.
+  // A Run is a sequence of consecutive blocks that are stored on the same nodes.
   struct Run {
     size_t blocks = 0;
     Members holders;
-    Members on_disk;    // the holders that have to promote the blocks first
-    Members readers{};  // the holders to read from, each an equal share in turn
-    Members late{};     // These may hold the blocks too, but have just missed a deadline.
+    Members on_disk;    // These holders must first promote the blocks from SSD.
+    Members readers{};  // The read is split into equal shares among these holders.
+    Members late{};     // These nodes may hold the blocks too, but have just timed out.
 
     size_t blocks_per_reader() const {
       return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;
@@ -92,39 +99,46 @@ class ClusterMap {
   // ---- members
   NodeSession& master() const { return *master_; }
   Members members() const;
-  MemberPtr member(uint32_t number) const;  // It is null for kUnknown and kNobody, too.
+  // Returns null if no member has this number, and for kUnknown and kNobody.
+  MemberPtr member(uint32_t number) const;
   size_t size() const;
-  bool all_speak(uint16_t version) const;  // of the wire; so does the master
+  // Returns whether the master and all nodes support this wire version.
+  bool all_speak(uint16_t version) const;
   bool is_local(const Member& member) const { return member.host == host_; }
-  // A match's wait, and that of a call with these limits.
+  // The next two methods return the deadline for a match, and for a call with the given limits.
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
-  // It gives the master all of the time, for a call that must not leave a new node out.
+  // Fetches the membership, for a call that must not miss a new node. The master gets the whole
+  // timeout.
   std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
                                                 const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
     message.wants_membership = true;
     return ask_master(std::move(message), wait);
   }
-  // Describes the members, with the roster if a master has just given it. `members` gets them too.
+  // Returns a snapshot of the membership, and stores the same nodes in `members`. `member_records`
+  // is the master's reply to fetch_membership(), if there was one.
   MemberList member_list(const std::optional<wire::Located>& member_records,
                          Members* members) const;
-  bool has_map() const { return has_map_.load(); }  // A master has answered once.
-  // An empty map counts only once the nodes have had their time to join.
+  bool has_map() const { return has_map_.load(); }  // Returns whether a master has ever answered.
+  // Returns whether the node list is usable. An empty list is trusted only after the nodes have had
+  // time to join the master.
   bool known() const { return settled() || size() > 0; }
   bool await_known(const Deadline& wait);
-  void require_known(const Deadline& wait, const char* consequence);  // Throws system_error.
-  std::string why_unknown() const;  // REQUIRES: the map is not known().
-  // Returns once one of them answers, or none is late any more.
+  // Waits until the node list is known, and throws system_error if that fails.
+  void require_known(const Deadline& wait, const char* consequence);
+  std::string why_unknown() const;  // REQUIRES: known() is false.
+  // Waits until one of the members answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // It asks the master if they are older than a second, or no node is known to have room for
-  // `bytes` beside the blocks that the adaptive policy wants.
+  // Fetches the nodes' loads from the master if they are over a second old, or if no node is known
+  // to have space for `bytes` without evicting blocks that the adaptive policy retains.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
-  bool settled() const { return settled_.load(); }  // The master has heard from all nodes.
+  // Returns whether the master's index is complete, that is, all nodes have reported.
+  bool settled() const { return settled_.load(); }
   // Returns null if the node does not answer, or if connecting would begin after `until`.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
-  static std::string last_error(Member& member);  // why it does not answer, if that is known
+  static std::string last_error(Member& member);  // Returns why the node does not answer, if known.
   static bool is_dead(Member& member);
   static bool is_late(Member& member);
   // Calls work(i) for each i below `count` on up to 16 threads, so that the timeouts of frozen
@@ -134,38 +148,41 @@ class ClusterMap {
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    std::span<const BlockKey> head;  // of the chain, before the keys that are asked for
+    std::span<const BlockKey> head;  // These keys precede the requested keys in their chain.
   };
   using Counted = std::optional<Match>;
-  // With `run` it stops at the first block that nobody holds. The master counts a `counted` call
-  // in its hit ratio, and its adaptive policy learns from it.
+  // Finds the nodes that hold each key. With `run`, it stops at the first missing block. If
+  // `counted` is set, the master includes the call in its hit ratio, and its adaptive policy learns
+  // from it.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
-  // Returns true if the master says that no node holds the block, and false in any doubt. It asks no
-  // node, so the caller may have a request under way at one.
+  // Returns true only if the master is certain that no node holds the block. No node is contacted,
+  // so the caller may have a request to a node in flight.
   bool is_new(const BlockKey& key, const Deadline& wait);
-  // Asks the master in one round trip. `runs` are those of a counted question, for this rank's shards
-  // of its first group. It returns nothing if the caller must ask by single keys.
+  // locate_groups() matches all KV groups in one request to the master. It returns nullopt if the
+  // caller must fall back to per-key calls. If question.counted is set, `runs` locates this rank's
+  // shards of the first group.
   struct Grouped {
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };
   std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
                                        std::span<const BlockKey> head);
-  // It goes back to a master that has missed its turn, if the nodes do not have all blocks.
+  // Locates every key. If the master is slow and asking the nodes leaves blocks missing, the master
+  // is asked again with more time.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
-  // Says whether a block has lately been found only at nodes that this client cannot reach.
+  // Returns whether a block was recently found only on nodes that this client cannot reach.
   bool is_cut_off() const { return monotonic_now() < cut_off_until_.load(); }
   // Returns the holder to read from, or null if all are in `failed`.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
-  // Returns the members in the order in which a chain with this first new key tries them.
+  // Returns the members in the order in which a put should try them. `key` is its first new key.
   Members targets(const BlockKey& key, uint64_t bytes = 0) const;
 
-  // ---- the location cache. It holds a node's number, kNobody or kUnknown.
+  // ---- The location cache maps a key to a node's number, kNobody or kUnknown.
   static constexpr uint32_t kUnknown = 0, kNobody = (1U << 24) - 1;
   void remember(const BlockKey& key, uint32_t number);
   uint32_t cached(const BlockKey& key) const;
-  void expire();  // Each call that uses the cache begins with this.
+  void expire();  // Invalidates old cache entries. Call it before using the cache.
 
  private:
   void update_members(const wire::Located& located, uint64_t asked_version);
@@ -174,7 +191,7 @@ class ClusterMap {
   MemberPtr member_for(const wire::ClusterNode& node, const wire::Route& route) const;
   static uint64_t epoch_of(const MemberPtr& member) { return member->node.epoch; }
   Members unheard(Nanos until);
-  void report_unreachable(Member& member);  // REQUIRES: its mutex is held.
+  void report_unreachable(Member& member);  // REQUIRES: member.mutex is held.
   bool any_has_room(uint64_t bytes) const;
   static wire::Locate question_of(std::span<const BlockKey> keys, bool run, Counted counted);
   std::optional<wire::Located> ask_master(wire::Locate message, const Deadline& wait);
@@ -189,14 +206,14 @@ class ClusterMap {
   std::optional<Deadline> turn_within(const Deadline& wait) const;
   struct Answer {
     std::vector<Run> runs;
-    bool by_nodes = false;    // The master has not answered.
-    size_t counted_hits = 0;  // by the master
+    bool by_nodes = false;    // If set, the master did not answer and the nodes were asked.
+    size_t counted_hits = 0;  // The master added this many hits to its statistics.
   };
   Answer locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait, Counted counted,
                    const std::optional<Deadline>& first_turn);
   void count_unreachable(size_t counted_hits, size_t reachable);
   void fetch_in_background();
-  std::vector<uint32_t> avoided() const;  // for being slow
+  std::vector<uint32_t> avoided() const;  // Returns the nodes that are avoided for being slow.
   Nanos usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const;
   std::tuple<bool, bool, bool, bool> distance(const Run& run, const MemberPtr& member) const;
   uint64_t tag_of(const BlockKey& key) const;
@@ -209,24 +226,30 @@ class ClusterMap {
   const std::shared_ptr<Copier> copier_;
   const uint64_t host_ = host_id(machine_name());
   std::atomic<bool> has_map_{false}, settled_{false};
-  std::atomic<Nanos> round_trip_{0};  // of the master's last answer
+  std::atomic<Nanos> round_trip_{0};  // The master's last answer took this long.
   std::atomic<bool> fetch_wanted_{false};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
-  std::atomic<Nanos> no_room_until_{0};  // The master knew of none either.
+  // After the master reports that all nodes are full, it is not asked for space again until this
+  // time.
+  std::atomic<Nanos> no_room_until_{0};
   std::atomic<Nanos> cut_off_until_{0};
-  std::atomic<Nanos> stays_until_{0};    // with this master, also if it is behind
-  std::atomic<uint64_t> generation_{0};  // of the location cache
+  // Until this time the client stays with its master, even if another master sees more nodes.
+  std::atomic<Nanos> stays_until_{0};
+  // Changing the generation invalidates the whole location cache.
+  std::atomic<uint64_t> generation_{0};
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below, except for the atomic location cache.
   Members members_;
-  Members unheard_;  // of the members: those that the master has not heard from
+  Members unheard_;  // The current master has not yet heard from these members.
   uint64_t master_epoch_ = 0;
-  uint64_t member_records_ = 0;  // These three are as in wire::Located, and belong to members_.
+  // This field and the next two come from the same wire::Located reply as members_.
+  uint64_t member_records_ = 0;
   bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;
-  bool kept_ = false;  // The keeper has a round for this map.
-  // An entry has 40 bits of a key and 24 of a node's number. A later key overwrites an earlier one.
+  bool kept_ = false;  // If set, the map is registered with the maintenance thread.
+  // A cache entry holds a 40-bit key tag and a 24-bit node number. Colliding keys overwrite each
+  // other.
   std::vector<std::atomic<uint64_t>> locations_ = std::vector<std::atomic<uint64_t>>(1 << 16);
 };
 

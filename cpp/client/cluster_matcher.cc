@@ -12,7 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// `runs` has the holders of one rank's shards, and all ranks have `held_max` blocks.
+// Builds a match result from the locations of one rank's shards. `held_max` is the number of
+// leading blocks that all ranks have.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -38,8 +39,8 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
       return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
   }
-  // Otherwise each rank is asked for. The counted question comes last, so that the master knows
-  // how far all ranks go.
+  // The fallback locates each rank's shards separately. The request that counts in the hit
+  // statistics goes last, so that it can carry the prefix length that all ranks share.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
@@ -60,7 +61,8 @@ std::optional<wire::GroupsMatched> ClusterMatcher::match_groups(const wire::Matc
   return wire::GroupsMatched{std::move(found->writers), on_disk};
 }
 
-// The holders are asked too: the index may be late, and has the keys of all namespaces.
+// The nodes are asked to confirm their blocks, because the master's index may be stale and does not
+// separate namespaces.
 wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
   map_.require_known(map_.master().default_wait(), "nothing can be explained");
   size_t blocks = keys.size(), on_disk = 0;
@@ -79,7 +81,8 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
           const std::vector<bool> here = client->exists(asked.subspan(held, run.blocks));
           most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
           lacks = most < run.blocks;
-        } catch (const std::system_error&) {  // The master then says that the node is away.
+        } catch (const std::system_error&) {
+          // Skip the node. The master's explanation will report it as unavailable.
           continue;
         }
       }
@@ -99,7 +102,7 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
   return why;
 }
 
-// Throws system_error if the last look-up has found nothing only because nobody could be asked.
+// Throws system_error if no server can be reached, so that an outage is not reported as a miss.
 void ClusterMatcher::require_answer() {
   if (!map_.known()) throw_unavailable(map_.why_unknown());
   const auto answers = [&](const MemberPtr& member) {

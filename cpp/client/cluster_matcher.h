@@ -14,7 +14,7 @@ class ClusterMatcher {
 
   explicit ClusterMatcher(ClusterMap& map) : map_(map) {}
 
-  // Transport describes these calls.
+  // transfer/transport.h documents these calls.
   Matched match(Keys keys, size_t skip, uint16_t ranks);
   wire::Explained explain(Keys keys, uint16_t ranks);
   std::vector<bool> exists(Keys keys);

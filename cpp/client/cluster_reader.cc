@@ -9,27 +9,30 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kParallelBytes = uint64_t{1} << 20;  // Less is not worth a thread.
-// A ticket's lowest bits number its pieces, and the bits above them name the last piece.
+// Smaller reads are not worth extra threads.
+constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
+// A lease that spans nodes has one ticket for each piece. The ticket's low 16 bits hold the index
+// of the piece, and the next 16 bits hold the index of the last piece.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
-// A read that ran out of time was too slow for all that it wanted. One that has waited for the
-// engine says nothing of its node.
+// Returns the byte count for measuring a node's speed. A read that timed out counts all requested
+// bytes. A read that waited for the engine returns 0, because the delay was not the node's.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
   if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
 }
 
-// Leases of as many nodes as a run of blocks is spread over.
+// ClusterLeases combines the leases from all nodes that a run of blocks is spread over.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
-    ClusterMap::MemberPtr member;  // It is null if the leases come from a ticket.
+    ClusterMap::MemberPtr member;  // The member is null if the leases come from a ticket.
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
-    size_t first = 0;                             // the index of its first item in the whole
-    std::vector<std::vector<uint8_t>> fetched{};  // for views of another host's blocks
+    size_t first = 0;  // The piece starts at this index of the combined batch.
+    // Views of blocks on another host point into these local copies.
+    std::vector<std::vector<uint8_t>> fetched{};
   };
   void add(ClusterMap::MemberPtr member, std::shared_ptr<NodeClient> client,
            const std::shared_ptr<LeaseBatch>& leases) {
@@ -38,17 +41,18 @@ struct ClusterLeases : LeaseBatch {
     bytes += leases->bytes;
   }
   std::vector<Piece> pieces;
-  std::vector<BlockKey> keys;  // It is empty if the leases come from a ticket.
+  std::vector<BlockKey> keys;  // There are no keys if the leases come from a ticket.
 };
 using LeasePiece = ClusterLeases::Piece;
 
-// An empty batch may be from before the master had answered, and so of another type.
+// An empty batch must not be downcast, because NodeClient may have created it before the server
+// turned out to be a master.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
 }
 
-// Calls work(i) for each of `count` nodes; at the same time if there are enough bytes to move.
+// Calls work(i) for each of `count` nodes, concurrently if `parallel` is set.
 void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& work) {
   if (parallel && count > 1) return ClusterMap::fan_out(count, work);
   for (size_t i = 0; i < count; ++i) work(i);
@@ -72,15 +76,17 @@ bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 
 // ---- get ---------------------------------------------------------------------------------------
 
-// One round of a get.
+// Sources says which items to read from which node in one round of a get.
 struct ClusterReader::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
-  std::vector<size_t> left;  // the items for the next round
-  bool others = false;       // There may be nodes to fail over to.
+  std::vector<size_t> left;  // These items are left for the next round.
+  bool others = false;       // If set, there may be other nodes to fail over to.
 };
 
-// The first round follows the location cache. Each later one asks the master, and then the next
-// holder of each block that is still missing. A late node is waited for when no other is left.
+// A get runs in rounds:
+//   1. Read each block from the node in the location cache.
+//   2. Ask the master about the blocks still missing, and read each from an untried replica.
+//   3. Repeat step 2. Wait for a node that recently timed out only if no other is left.
 GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range,
                               const CallLimits& limits) {
   map_.expire();
@@ -131,8 +137,8 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // Keys that the cache has dropped between two of one node are likely there too. In a later round
-  // they might be gone, since the promotion of the others evicts.
+  // An uncached key between two keys on the same node is probably on that node too. Request it now,
+  // because promoting its neighbours from SSD could evict it before the next round.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -187,7 +193,7 @@ ClusterReader::Sources ClusterReader::sources_from_master(Keys keys,
 std::shared_ptr<LeaseBatch> ClusterReader::lookup(Keys keys, size_t skip) {
   map_.expire();
   auto leases = std::make_shared<ClusterLeases>();
-  Members failed;  // These could not give the next block.
+  Members failed;  // These nodes failed to lease the next block.
   bool from_cache = true;
   for (Keys left = keys.subspan(skip); !left.empty();) {
     const auto [holder, count] = from_cache ? cached_holder(left) : located_holder(left, failed);
@@ -266,7 +272,7 @@ GetOutcome ClusterReader::read(LeaseBatch& leases, size_t first, const Memories&
   return outcome;
 }
 
-// Gets the blocks whose node failed under the lease from other replicas.
+// Retries the failed blocks of a leased read with a get, which can use other replicas.
 void ClusterReader::fail_over(Keys keys, const Memories& blocks, const CallLimits& limits,
                               GetOutcome* outcome) {
   std::vector<size_t> lost;
@@ -298,7 +304,8 @@ bool ClusterReader::has_local_node() {
   });
 }
 
-// A client with a node of its own counts on views, so what placement has put elsewhere is fetched.
+// A client with a local node expects views to work, so blocks placed on other hosts are copied into
+// this process.
 bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {

@@ -1,6 +1,6 @@
-// ClusterReader gets and leases blocks in a cluster, and fails over between their replicas. It
-// reads from the nodes that have a share of a long prefix at the same time.
-// Threads: any thread may call it.
+// ClusterReader gets and leases blocks in a cluster, and fails over between their replicas. A
+// prefix that is spread over several nodes is read from them in parallel.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include "client/cluster_calls.h"
@@ -16,7 +16,7 @@ class ClusterReader {
 
   explicit ClusterReader(ClusterMap& map) : map_(map) {}
 
-  // Transport describes these calls.
+  // transfer/transport.h documents these calls.
   GetOutcome get(Keys keys, const Memories& blocks, ByteRange range, const CallLimits& limits);
   std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip);
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
@@ -33,7 +33,8 @@ class ClusterReader {
   Sources sources_from_cache(Keys keys);
   Sources sources_from_master(Keys keys, const std::vector<size_t>& items,
                               const std::vector<Members>& failed, const CallLimits& limits);
-  // These two return a holder of the first key, or null, and how many of the keys it may have.
+  // The next two methods return a node that holds the first key (or null), and how many keys to
+  // request from it.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);

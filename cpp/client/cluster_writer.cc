@@ -9,7 +9,8 @@
 namespace kvstore {
 namespace {
 
-// Some of a request's blocks. REQUIRES: in a chain, the items are consecutive.
+// PartOfRequest builds a request for a subset of a put's blocks.
+// REQUIRES: in a chain, the items are consecutive.
 struct PartOfRequest {
   PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
     if (items.size() == whole.lengths.size()) return;
@@ -31,17 +32,18 @@ struct PartOfRequest {
   PutRequest request;
 };
 
-// A put in parts. One node has granted its new blocks.
+// ClusterGrants is the state of a put between reserve() and commit(). All its slots are on one
+// node.
 struct ClusterGrants : GrantBatch {
   void take_statuses() {
     for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
   }
-  std::shared_ptr<NodeClient> home;  // It is null if all blocks are held already.
+  std::shared_ptr<NodeClient> home;  // `home` is null if all blocks are already stored.
   std::shared_ptr<GrantBatch> at_home;
-  std::vector<size_t> granted;  // the items that `at_home` has
+  std::vector<size_t> granted;  // Item i of `at_home` is item granted[i] of the whole put.
 };
 
-// The first copy gives a put its outcome; further replicas can only make it invisible.
+// The first copy determines a put's outcome. Further replicas affect only its `visible` flag.
 void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
@@ -92,13 +94,16 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    puts_until_guess_.store(kPutsAfterWrongGuess);  // A wrong guess registers a long prefix anew.
+    // The blocks were not new, so stop assuming that for a while. Each wrong guess forces a long
+    // prefix to be registered again.
+    puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
 }
 
-// A chain that is probably new reserves its slots while the master is asked, which saves a round
-// trip. A wrong guess sends no bytes, but may evict for those slots, so only small puts are guessed.
+// Guesses whether a chain is new. If so, the put reserves slots while it asks the master, which
+// saves a round trip. A wrong guess sends no bytes but may evict blocks needlessly, so only small
+// puts qualify.
 bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
@@ -113,7 +118,8 @@ bool ClusterWriter::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// A put in parts makes only the first copy, at one node.
+// Chooses nodes for the new blocks and sends them there. reserve() sets `in_parts`, which places
+// only one copy, on a single node.
 PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
@@ -138,8 +144,8 @@ PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const 
   return std::move(put.outcome);
 }
 
-// Tries one node after another until the items have their replicas. Returns false if the master
-// has denied the guess that they are new.
+// Tries one node after another until the items have their replicas. Returns false if the put
+// assumed that the blocks were new and the master did not confirm it.
 bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   const PutRequest& request = put.request;
   PutOutcome& outcome = put.outcome;
@@ -212,8 +218,8 @@ void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallL
                             "stat lists the nodes' addresses");
 }
 
-// Of a chain, all blocks from the first new one on count as new. Those that are held are marked as
-// used, and their holders learn the wanted count.
+// Finds the blocks that must be written. In a chain, those are all blocks from the first missing
+// one on. Stored blocks are marked as used, and their nodes learn the desired replica count.
 ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& request,
                                                              LongPrefix* prefix,
                                                              const CallLimits& limits) {
@@ -257,8 +263,8 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// This only hastens the copies, which the nodes' reports of the put bring about too. A tenant may
-// not ask for them, since the index has the keys of all tenants.
+// Asks the master to replicate the blocks now; the nodes' reports would trigger the copies later
+// anyway. Tenants may not send this request, because the index has the keys of all tenants.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
@@ -270,7 +276,8 @@ void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
              master.default_wait(master.options().locate), true);
 }
 
-// Marks the blocks as used and returns which of them the node holds; the index may be late.
+// Marks the blocks as used, and returns which of them the node really holds, since the master's
+// index may be stale.
 std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
                                        const CallLimits& limits) {
   const auto client = member == nullptr ? nullptr : map_.client_of(*member);
@@ -278,14 +285,14 @@ std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
   if (held == 0 || held == keys.size()) return std::vector<bool>(keys.size(), held > 0);
   try {
     return client->exists(keys);
-  } catch (const std::system_error&) {  // The node has gone, and its blocks with it.
+  } catch (const std::system_error&) {  // The blocks of an unreachable node count as missing.
     return std::vector<bool>(keys.size());
   }
 }
 
-// Returns the nodes to try for an item. A draining node is among them only if it is named, or if no
-// other node is healthy. A few blocks join the last ones of their long chain, since each of its
-// holders costs every later put a message.
+// Returns the nodes to try for an item. A draining node is included only if the request names it or
+// no other node is healthy. A short extension of a long chain prefers the nodes of the previous
+// put, because each additional holder costs every later put a message.
 ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t item,
                                               const LongPrefix* prefix, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
@@ -310,8 +317,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many of the items a node should get. If one chain filled it, its background eviction
-// would take the last of them, and leave a gap before those that go to the next node.
+// Returns how many of the items a node should get. One chain must not fill a node: background
+// eviction would drop its last blocks there, leaving a gap before the blocks on the next node.
 size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
@@ -327,7 +334,7 @@ size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const siz
   return std::min(most - std::min(most, there), items.size());
 }
 
-// ---- in parts ----------------------------------------------------------------------------------
+// ---- puts with separate reserve, write and commit calls ----------------------------------------
 
 std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
                                                    const CallLimits& limits) {
@@ -338,7 +345,7 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
     grants->home = client.shared_from_this();
     grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
-    // A node that has answered keeps the put, and is waited at for room.
+    // The put stays with the first node that answers, even if it must wait for space there.
     PutOutcome here = PutOutcome::all(
         items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
     here.parent_held = grants->at_home->parent_held;

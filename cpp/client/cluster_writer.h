@@ -1,7 +1,7 @@
-// ClusterWriter puts blocks into a cluster. An existence check finds the new blocks, and a
-// PutPlacement says where they go. Blocks that are held already get their missing replicas by
-// copies between nodes, because the first writer's bytes must stay.
-// Threads: any thread may call it.
+// ClusterWriter puts blocks into a cluster. An existence check finds the new blocks, and
+// PutPlacement chooses their nodes. Blocks that are already stored get missing replicas by copies
+// between nodes, so that the first writer's bytes are preserved.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <set>
@@ -21,25 +21,26 @@ class ClusterWriter {
 
   explicit ClusterWriter(ClusterMap& map) : map_(map) {}
 
-  // Transport describes these calls.
+  // transfer/transport.h documents these calls.
   PutOutcome put(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, const CallLimits& limits);
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits);
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise);
-  // Marks the blocks as used at their holders, which so learn the wanted number of replicas.
+  // Marks the blocks as used on the nodes that hold them, and passes on the desired replica count.
   void touch_held(Keys keys, const CallLimits& limits) {
     check_existence({keys, 0, {}, {}, 0, false}, nullptr, limits);
   }
 
  private:
   using LongPrefix = LongPrefixes<ClusterMap>::LongPrefix;
-  // What the cluster has of a put's blocks.
+  // An ExistenceCheck records which of a put's blocks the cluster already stores.
   struct ExistenceCheck {
-    std::vector<size_t> fresh;                    // the items that nobody holds
-    std::vector<BlockKey> under_replicated_keys;  // of those that too few nodes hold
-    uint32_t replicas = 0;  // the fewest that a held block has, or else the wanted count
+    std::vector<size_t> fresh;  // These items are new and must be written.
+    std::vector<BlockKey> under_replicated_keys;
+    // `replicas` is the lowest replica count among the stored blocks, capped at the desired count.
+    uint32_t replicas = 0;
   };
   // `prefix` is null unless the put's prefix is long.
   ExistenceCheck check_existence(const PutRequest& request, LongPrefix* prefix,
@@ -50,7 +51,8 @@ class ClusterWriter {
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   Members targets(const PutRequest& request, size_t item, const LongPrefix* prefix,
                   const CallLimits& limits);
-  // The part that a put and a put in parts share. `send` gives a node the request for some items.
+  // place() has the placement logic that put() and reserve() share. It calls `send` to send some of
+  // the items to one node.
   using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
                                         std::span<const size_t>, const CallLimits&)>;
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
@@ -71,12 +73,12 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // So many puts must find all their blocks new before expects_new() guesses. Racing threads may
-  // lose a count, which only moves a guess.
+  // expects_new() returns true only after this many puts have found all their blocks new. Racing
+  // threads may lose a count, which only shifts when the guessing starts.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;
-  std::set<std::string> warned_nodes_;  // guarded by warned_mutex_
+  std::set<std::string> warned_nodes_;  // warned_mutex_ guards this set.
 };
 
 }  // namespace kvstore

@@ -1,4 +1,4 @@
-// Which client an address gets (client.h): that of a node, or that of a cluster.
+// connect() creates a node client or a cluster client, depending on which kind of server answers.
 #include "client/client.h"
 #include "client/cluster_client.h"
 
@@ -6,7 +6,8 @@ namespace kvstore {
 
 std::unique_ptr<TransportChoice> connect(ClientOptions options, unsigned copy_threads,
                                          Failure* failure) {
-  if (options.path == PathKind::kUcx) {  // That may take seconds, which count against no deadline.
+  // Opening UCX can take seconds, so it happens before any deadline starts.
+  if (options.path == PathKind::kUcx) {
     options.fabrics = Fabric::open_all(&failure->detail);
     failure->io = Io::kRefused;
     if (options.fabrics.empty()) {

@@ -1,5 +1,5 @@
-// The data connections of a session: those that are idle, and the count of those in use.
-// Threads: one at a time; the session's mutex guards it.
+// ConnectionPool holds a session's idle data connections, and counts those in use.
+// Threads: the pool is not thread-safe; the session's mutex guards it.
 #pragma once
 
 #include <memory>
@@ -14,8 +14,8 @@ class ConnectionPool {
  public:
   using Links = std::vector<std::unique_ptr<Link>>;
 
-  // Returns an idle connection on the path that `rails` picks, or null. With `check` it passes over
-  // those that the node has closed.
+  // Returns an idle connection on the path that `paths` picks, or null. With `check`, it discards
+  // connections that the node has closed.
   std::unique_ptr<Link> take_idle(const NetworkPaths* paths, std::optional<size_t> path,
                                   bool check) {
     for (std::unique_ptr<Link>& link : paths == nullptr ? std::span(idle_).first(0) : idle_) {
@@ -29,21 +29,25 @@ class ConnectionPool {
       at = idle_.erase(at);
       if (!check || link->idle_and_alive()) return link;
     }
-    // Those of the other paths must not use up the node's bound.
+    // Close an idle connection on another path, so that a new one stays within the connection
+    // limit.
     if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
-      idle_.front()->ping();  // The node keeps the leases that it has granted there.
+      // The ping confirms the replies received, so the node keeps the leases granted on this
+      // connection.
+      idle_.front()->ping();
       idle_.erase(idle_.begin());
     }
     return nullptr;
   }
   void add_idle(std::unique_ptr<Link> link) { idle_.push_back(std::move(link)); }
-  Links take_stranded() { return std::exchange(stranded_, {}); }  // Their path has failed.
+  // Removes and returns the idle connections whose path has failed.
+  Links take_stranded() { return std::exchange(stranded_, {}); }
   void close_idle() {
     idle_.clear();
     stranded_.clear();
   }
 
-  // A connection is in use also while it is being opened.
+  // A connection counts as in use while it is still being opened.
   void begin_use() { ++num_in_use_; }
   void end_use() { --num_in_use_; }
   bool is_exhausted() const { return num_in_use_ >= kConnectionsMax; }

@@ -6,13 +6,15 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  std::vector<std::unique_ptr<Link>> lost;  // They stay open until the node has heard why.
+  // Lost connections stay open until the node has received the Sever message.
+  std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
   while (std::exchange(lost_, false) && failovers_++ < paths->size()) {
     lost.push_back(session_.give(std::exchange(connection_, {}), false));
     connection_ = session_.take(wait, &io_, true, std::nullopt);
-    if (connection_ && connection_.incarnation != incarnation_) {  // What was begun is gone.
+    // The session has been replaced, so the node has lost this call's state.
+    if (connection_ && connection_.incarnation != incarnation_) {
       session_.give(std::exchange(connection_, {}), true);
       io_ = Io::kLost;
     }
@@ -24,7 +26,8 @@ bool Exchange::fail_over() {
     send(message);
     receive(&severed_);
   }
-  if (io_ == Io::kRefused) io_ = Io::kLost;  // It is not the request that was refused.
+  // The node refused the failover, not the caller's request, so report a lost connection.
+  if (io_ == Io::kRefused) io_ = Io::kLost;
   sent_ = sent;
   served_ = severed_.served >= last_request;
   began_ = monotonic_now();

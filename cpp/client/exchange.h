@@ -1,23 +1,23 @@
-// One call's use of a session: its requests and replies, and their failover between paths.
+// This file sends one call's requests over a session, with failover between network paths.
 #pragma once
 
 #include "client/node_session.h"
 
 namespace kvstore {
 
-// Requests and their replies on one pooled connection. After the first failure every step does
-// nothing. The connection goes back to the pool only if all steps succeeded.
-// Threads: one.
+// An Exchange sends requests and receives replies on one pooled connection. After the first
+// failure, every step does nothing. The connection returns to the pool only if all steps succeeded.
+// Threads: an Exchange belongs to one thread.
 class Exchange {
  public:
-  // `check` passes over connections that the node has closed; who retries need not pay for that.
-  // `rail` is taken if it is up.
+  // Takes a connection from the session, on `path` if that is up. `check` skips connections that
+  // the node has closed; a caller that retries anyway can save that cost.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
            std::optional<size_t> path = std::nullopt)
       : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
     if (connection_.paths != nullptr) began_ = monotonic_now();
     if (connection_) {
-      io_ = Io::kDone;  // take() may have succeeded at its second try.
+      io_ = Io::kDone;  // take() may have left an error from its first try in io_.
     } else {
       fail();
     }
@@ -42,7 +42,8 @@ class Exchange {
   bool receive_payload(std::span<iovec> pieces) {
     return ok() && step(connection_.link->receive_payload(pieces, wait));
   }
-  // One request and its reply, with failover. Unless it is `repeatable`, the node serves it once.
+  // Sends one request and receives its reply, with failover. Unless `repeatable` is set, the node
+  // executes the request at most once.
   template <class Message, class Answer, class... Payload>
   bool call(const Message& message, Answer* answer, bool repeatable, Payload... payload) {
     do {
@@ -52,11 +53,14 @@ class Exchange {
     return ok();
   }
 
-  // If the connection is lost and the node has several paths, this takes another connection and has
-  // the node end the lost one. It returns true if the steps can be made again.
+  // Replaces a lost connection if the node has several paths. Returns true if the caller can retry.
+  //   1. Request 7 is sent on path A, which stalls.
+  //   2. The client sends Sever on path B, and the node closes the connection on A.
+  //   3. The node replies with the number of the last request that it received in full on A.
+  //   4. If that is 6, the request is safe to resend. If it is 7, was_served() recovers the reply.
   bool fail_over();
-  // After a failover: whether the last request needs no repeating. Then its reply is in `answer`, or
-  // the exchange has failed.
+  // After a failover, returns false if the last request should be sent again. Otherwise either its
+  // reply is in `answer`, or the exchange has failed.
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;
@@ -70,27 +74,29 @@ class Exchange {
     if (!repeatable) fail();
     return !repeatable;
   }
-  void moved(Flow flow, uint64_t bytes);  // It counts the payload, and takes the rail's rate.
+  void moved(Flow flow, uint64_t bytes);  // Updates the path's byte count and measured rate.
 
-  // The node may have sent the last reply out of its slots, and then waits for this.
+  // Acknowledges the last reply. A node that sent it zero-copy holds the slots until then.
   void confirm() {
     if (ok()) connection_.link->ping();
   }
 
   uint64_t payload_bytes() const { return connection_.link->payload_bytes(); }
   uint64_t incarnation() const { return incarnation_; }
-  bool sent() const { return sent_; }  // Some message has left whole.
+  bool sent() const { return sent_; }  // Returns whether any message was sent completely.
   Io io() const { return io_; }
   bool ok() const { return io_ == Io::kDone; }
-  void fail() { io_ = ok() ? Io::kLost : io_; }  // The reply makes no sense.
+  // Marks the exchange as failed, for example after a malformed reply.
+  void fail() { io_ = ok() ? Io::kLost : io_; }
   Io finish() {
     lost_ = false;
     session_.give(std::exchange(connection_, {}), ok());
     return io_;
   }
 
-  Deadline wait;                    // It bounds the steps from now on.
-  std::function<void()> meanwhile;  // call() runs it between the request and the reply.
+  Deadline wait;  // This deadline applies to all further steps, and the caller may change it.
+  // call() runs this callback between sending the request and receiving the reply.
+  std::function<void()> meanwhile;
 
  private:
   bool step(Io io) {
@@ -102,7 +108,7 @@ class Exchange {
   NodeSession::Connection connection_;
   const uint64_t incarnation_ = connection_.incarnation;
   bool sent_ = false, lost_ = false;
-  // Of an exchange on one of several paths.
+  // The members below are used only if the node has several network paths.
   Nanos began_ = 0;
   size_t failovers_ = 0;
   wire::Severed severed_;

@@ -7,9 +7,9 @@
 
 namespace kvstore {
 
-// Of several masters each gets a share of the time, beginning with the one that answered last. So
-// does each address of a node: those that have worked come first, and then those that a master has
-// named.
+// Tries each candidate address with a share of the timeout. Among masters, it starts with the one
+// that answered last. For a node, known-good addresses come first, followed by those that a master
+// has listed.
 Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failure* failure) {
   bool resolved = false;
   std::vector<Address> all = each_master(options_.masters, wait, &resolved);
@@ -35,12 +35,14 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;  // It is now proven.
+      // The next handshake starts at the front of the list, where working addresses will be.
+      if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }
     masters ? ++master_turn_ : ++path_turn_;
     refused = refused || failure->io == Io::kRefused;
-    slow = slow || (!masters && failure->io == Io::kTimedOut);  // The node may well be there.
+    // A timeout on one address means that the node may still be alive.
+    slow = slow || (!masters && failure->io == Io::kTimedOut);
     sum.nobody_listens = sum.nobody_listens && failure->nobody_listens;
     sum.detail += (sum.detail.empty() ? "" : "; ") + failure->text();
   }
@@ -79,9 +81,10 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   return {};
 }
 
-// The node's memory is shared if its unix socket can be reached from here, and the node behind it
-// has the epoch of the one at the address: names and addresses prove nothing. It returns false if a
-// later try has to decide, since the node is slow, or has shared its memory before and is only busy.
+// Switches to the node's unix socket to share memory. The node behind the socket must have the same
+// epoch, since names and addresses do not prove identity. Returns false if the handshake should be
+// retried later instead of using TCP: the node is slow, or is busy and has shared its memory
+// before.
 bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous,
                                      const Deadline& wait, Failure* failure) const {
   Address near;
@@ -122,7 +125,7 @@ Link::Wanted Handshaker::data_connection(const Address& address, const Id& sessi
   return wanted;
 }
 
-// A salt is sent only after the peer has refused wire 2.
+// The namespace's secret salt is sent only if the peer refuses wire version 2 and later.
 std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadline& wait,
                                                Failure* failure) const {
   SaltedNamespace* const salted = options_.salted.get();
@@ -143,7 +146,8 @@ std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadli
   return Link::open(wanted, wait, failure);
 }
 
-// Only connect() waits for a path. After any other handshake, blocks go over TCP until one is up.
+// Only the first handshake waits for a UCX path. After a reconnection, blocks go over TCP until a
+// path is up.
 bool Handshaker::open_remote_memory(Handshake* opened, const Previous& previous,
                                     const Deadline& wait, Failure* failure) const {
   opened->remote_memory = RemoteMemory::open(

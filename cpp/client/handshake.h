@@ -1,6 +1,6 @@
-// Opens a session's control connection. It fails over between masters or a node's addresses, and
-// chooses how blocks will move: through shared memory, over UCX or over TCP.
-// Threads: one handshake at a time; the other calls are for any thread.
+// Handshaker opens a session's control connection. It fails over between masters or a node's
+// addresses, and chooses the transport for blocks: shared memory, UCX or TCP.
+// Threads: only one open() may run at a time; the other methods are thread-safe.
 #pragma once
 
 #include "client/link.h"
@@ -10,10 +10,10 @@
 namespace kvstore {
 
 struct Handshake {
-  std::unique_ptr<Link> control;  // It is null after a failure.
-  Address address;                // of the data connections
+  std::unique_ptr<Link> control;  // The connection is null if the handshake failed.
+  Address address;                // Data connections go to this address.
   bool shares_memory = false;
-  std::string reason;  // why not
+  std::string reason;  // The reason explains why memory is not shared.
   std::shared_ptr<RemoteMemory> remote_memory;
 };
 
@@ -22,11 +22,11 @@ class Handshaker {
   Handshaker(const ClientOptions& options, const std::atomic<bool>& ending)
       : options_(options), ending_(ending) {}
 
-  // What a session has of its last handshake.
+  // Previous holds what a session remembers from its last handshake.
   struct Previous {
     Id session;
-    uint64_t epoch = 0;           // It is zero before the first.
-    std::vector<Address> proven;  // the node's addresses that have worked
+    uint64_t epoch = 0;           // The epoch is zero before the first handshake.
+    std::vector<Address> proven;  // These addresses of the node have worked before.
     Home home;
   };
   Handshake open(const Previous& previous, const Deadline& wait, Failure* failure);

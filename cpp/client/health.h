@@ -1,10 +1,11 @@
-// What a client knows of whether a node or a master answers.
+// Health is the client's circuit breaker for one node or master.
 //
-//   up → a call times out → late → a call's usual timeout passes → circuit open → a probe is answered
-//   up → a handshake fails → down, with exponential backoff → a handshake succeeds
+//   1. When a call times out, the server is "late". Matches skip it, and other calls wait for it.
+//   2. If it stays silent for the usual call timeout, the circuit opens and all calls fail at once.
+//   3. When it answers a probe, it is up again.
 //
-// Matches skip a late server, and other calls wait for it. With an open circuit all fail at once.
-// Threads: one at a time. No clock in here: `now` is an argument.
+// A failed handshake marks the server as down, and is retried with exponential backoff.
+// Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
 #pragma once
 
 #include <algorithm>
@@ -28,15 +29,16 @@ class Health {
     return cause_ == Cause::kNone ? State::kUp : State::kDown;
   }
   Cause cause() const { return is_silent() ? Cause::kNoAnswer : cause_; }
-  bool is_silent() const { return silent_since_ != 0; }  // It is late, or its circuit is open.
+  // Returns whether a call has timed out and the server has not answered since.
+  bool is_silent() const { return silent_since_ != 0; }
   Nanos silent_since() const { return silent_since_; }
   bool may_connect(Nanos now) const { return now >= next_try_; }
-  const std::string& error() const { return error_; }  // the last one, for a person
+  const std::string& error() const { return error_; }  // Returns the last error message.
 
   void on_handshake() { *this = Health(server_, timeout_); }
-  // With `backs_off` the next handshake waits.
+  // Records a failed handshake. With `backs_off`, the next attempt is delayed.
   void on_failed_handshake(const Failure& failure, bool backs_off, Nanos now) {
-    constexpr unsigned kDoublings = 7;  // up to 1.28 s
+    constexpr unsigned kDoublings = 7;  // The backoff grows to at most 1.28 s.
     if (backs_off)
       next_try_ = now + (timing.session.first_backoff << std::min(failures_++, kDoublings));
     cause_ = failure.nobody_listens        ? Cause::kNobodyListens
@@ -44,9 +46,10 @@ class Health {
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
                                            : Cause::kLost;
     error_ = failure.text();
-    if (failure.io != Io::kTimedOut) on_answer();  // It is known to be gone.
+    // Any failure but a timeout shows that the server is down, not just slow.
+    if (failure.io != Io::kTimedOut) on_answer();
   }
-  // Returns false if the server was silent already.
+  // Records a timeout. Returns false if the server was already marked as unresponsive.
   bool on_timeout(Nanos since, Nanos now) {
     if (is_silent()) return false;
     silent_since_ = since;
@@ -55,7 +58,8 @@ class Health {
     error_ = server_ + ": no answer in time; nothing is asked until it answers";
     return true;
   }
-  bool on_probe() { return !std::exchange(probed_, true); }  // True for the first of a silence.
+  // Returns true for the first probe since the server stopped answering.
+  bool on_probe() { return !std::exchange(probed_, true); }
   void on_answer() { silent_since_ = 0; }
   void on_other_master() { silent_since_ = next_try_ = 0; }
   void note_error(std::string error) { error_ = std::move(error); }
@@ -63,8 +67,8 @@ class Health {
  private:
   std::string server_;
   Nanos timeout_;
-  Cause cause_ = Cause::kNone;  // of the last handshake
-  unsigned failures_ = 0;       // in a row
+  Cause cause_ = Cause::kNone;  // The cause says why the last handshake failed.
+  unsigned failures_ = 0;       // This many handshakes have failed in a row.
   Nanos next_try_ = 0, silent_since_ = 0, circuit_opens_at_ = 0;
   bool probed_ = false;
   std::string error_;

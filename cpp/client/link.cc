@@ -9,10 +9,12 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kReplySpin = kMillisecond / 20;  // before sleeping, where cores are free
+// On a host with more than two cores, a thread spins this long for a reply before it sleeps.
+constexpr Nanos kReplySpin = kMillisecond / 20;
 
 iovec piece_of(const void* data, size_t bytes) {
-  return {const_cast<void*>(data), bytes};  // the kernel only reads what is sent
+  // The cast is safe, because the kernel does not write to a buffer that it sends.
+  return {const_cast<void*>(data), bytes};
 }
 
 }  // namespace
@@ -24,7 +26,8 @@ std::string shown(std::string text) {
 
 Link::Wanted Link::without_namespace(const Address& address, const Token& token) {
   Wanted wanted{address, token, {}};
-  wanted.hello.record = wire::kRecordOfTools;  // See OWN_NAMESPACES of kvstore/spec.py.
+  // OWN_NAMESPACES in kvstore/spec.py lists this internal namespace.
+  wanted.hello.record = wire::kRecordOfTools;
   wanted.hello.part_bytes = 1;
   return wanted;
 }
@@ -49,7 +52,8 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Fai
   if (failure->io == Io::kRefused) {
     failure->detail = link->refusal_;
     failure->why = link->why_;
-    // A server that does not know the revocations yet may take a tenant's token at the next try.
+    // A server that has not loaded the token revocations yet refuses tenants only temporarily, so
+    // treat the refusal as retryable.
     if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
       failure->io = Io::kLost;
   } else {
@@ -79,7 +83,8 @@ Io Link::greet(const Wanted& wanted, const Deadline& wait) {
                    ? "the node wants a token; pass token=pathlib.Path(FILE), or --token-file FILE"
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
-    // An empty proof gives nothing away, and lets the server tell this from a client that hangs up.
+    // An empty proof reveals no secret, and lets the server distinguish a wrong token from a
+    // disconnect.
     if (challenge.version >= 3) say(wire::Proof{}, wait);
     return Io::kRefused;
   }
@@ -123,7 +128,7 @@ Io Link::send_payload(std::span<iovec> pieces, const Deadline& wait) {
   return noted(send_all(socket_.fd(), pieces, watched(wait, false)));
 }
 
-// What came with the head first.
+// Consumes the bytes that were read ahead with the header before it reads from the socket.
 Io Link::receive_payload(std::span<iovec> pieces, const Deadline& wait) {
   while (!ahead_.empty() && !pieces.empty()) {
     const size_t bytes = std::min(ahead_.size(), pieces.front().iov_len);
@@ -134,7 +139,7 @@ Io Link::receive_payload(std::span<iovec> pieces, const Deadline& wait) {
   return noted(receive_all(socket_.fd(), pieces, watched(wait, true)));
 }
 
-// Until `ahead_` has so many bytes; the buffer is larger.
+// Receives until `ahead_` holds at least `bytes` bytes. REQUIRES: they fit into buffer_.
 Io Link::look_ahead(size_t bytes, const Deadline& wait) {
   if (ahead_.size() >= bytes) return Io::kDone;
   std::copy(ahead_.begin(), ahead_.end(), buffer_.begin());
@@ -159,7 +164,8 @@ void Link::ping(uint64_t heard) {
   std::array<uint8_t, wire::kHeaderBytes> head;
   wire::encode({wire::Type::kPing, static_cast<uint32_t>(body.size())}, head);
   const iovec pieces[] = {piece_of(head.data(), head.size()), piece_of(body.data(), body.size())};
-  send_some(socket_.fd(), pieces);  // The next step finds out if the connection is lost.
+  // Errors are ignored here, because the next step will notice a lost connection.
+  send_some(socket_.fd(), pieces);
   awaited_since_ = monotonic_now();
 }
 
@@ -171,15 +177,17 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
-// Who only receives has nothing that must be acknowledged, and so pings when all is quiet.
+// Detects a stall by missing TCP acknowledgements. A connection that is only receiving expects
+// none, so it sends a ping when traffic stops.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
+  // The ping does not confirm the last reply if its payload may still be in flight.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
-    ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);  // That payload may still be on its way.
-  // The kernel counts the quiet time in ticks of up to 10 ms.
+    ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
+  // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.
   const Nanos waited = std::min(delivery.quiet + 10 * kMillisecond, now - awaited_since_);
   return has_stalled_ = delivery.awaited && waited >= std::max(stall_, 4 * delivery.round_trip);
 }

@@ -1,7 +1,8 @@
-// One connection to a node, from the client's side: the hello, then one exchange at a time.
+// Link is the client's end of one connection to a server. After the handshake, it carries one
+// exchange of requests and replies at a time.
 //
-// Threads: one at a time.
-// Owns: its socket. After anything but kDone the connection is of no more use.
+// Threads: only one thread may use a Link at a time.
+// Ownership: a Link owns its socket, which is unusable after any result but kDone.
 #pragma once
 
 #include <array>
@@ -20,15 +21,15 @@
 
 namespace kvstore {
 
-// A text of the node's, as a person may be shown it: other bytes are question marks.
+// Makes text from a server safe to display, by replacing all but printable ASCII with '?'.
 std::string shown(std::string text);
 
-// Why a connection or a session could not be opened.
+// A Failure explains why a connection or session could not be opened.
 struct Failure {
   Io io = Io::kDone;
   bool nobody_listens = false;
-  wire::Why why{};     // of a refusal
-  std::string peer{};  // its address, unless the detail has it
+  wire::Why why{};     // If the server refused the connection, this is its reason.
+  std::string peer{};  // The server's address is left empty if `detail` already includes it.
   std::string detail{};
   std::string text() const { return peer.empty() ? detail : peer + ": " + detail; }
   bool is_refusal(wire::Why kind) const { return io == Io::kRefused && why == kind; }
@@ -39,55 +40,61 @@ class Link final : StallWatch {
   struct Wanted {
     Address address;
     Token token;
-    wire::Hello hello;        // but for its nonce
-    uint64_t only_epoch = 0;  // another node answers there: kLost; zero: any
-    Nanos stall = 0;          // as in watch(); it also bounds the connecting
+    wire::Hello hello;  // open() fills in the nonce.
+    // If not zero, the connection fails with kRefused unless the server has this epoch.
+    uint64_t only_epoch = 0;
+    Nanos stall = 0;  // This stall timeout (see watch()) also limits the time to connect.
     Via via{};
   };
-  // For nodes and tools, which put and get nothing.
+  // Returns connection options for nodes and tools, which need no namespace of their own.
   static Wanted without_namespace(const Address& address, const Token& token);
-  // Returns null after a failure.
+  // Connects and authenticates. Returns null and sets `failure` on error.
   static std::unique_ptr<Link> open(const Wanted& wanted, const Deadline& wait, Failure* failure);
 
   const wire::Welcome& welcome() const { return welcome_; }
-  uint16_t version() const { return version_; }  // of the wire
+  uint16_t version() const { return version_; }  // Returns the negotiated wire version.
   std::string own_ip() const { return local_ip(socket_.fd()); }
   std::string own_nic() const { return nic_with(own_ip()); }
   bool is_on_this_host() const {
     return is_loopback(own_ip()) || own_ip() == peer_ip(socket_.fd());
   }
   std::string peer() const { return peer_name(socket_.fd()); }
-  std::vector<Descriptor>& descriptors() { return descriptors_; }  // passed with the welcome
+  // Returns the file descriptors that the server passed with its Welcome message.
+  std::vector<Descriptor>& descriptors() { return descriptors_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
-  // When something came or went last, if what was next has not before the caller's deadline was
-  // over; else zero.
+  // If a step has timed out or was cancelled, returns the time of the last successful send or
+  // receive. Otherwise returns zero.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
-  // ---- on one of several paths
-  void take_path(size_t path, uint8_t number);  // It tells the node the path's number.
+  // ---- connections to a node with several network paths
+  // Assigns the connection to a path, and reports the path's number to the node.
+  void take_path(size_t path, uint8_t number);
   size_t path() const { return path_; }
-  // A step ends as kLost if the path acknowledges nothing for so long. Zero turns that off.
+  // Makes a step fail with kLost if TCP acknowledges nothing for `stall`. Zero disables the check.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
-  bool idle_and_stalled(Nanos stall);  // It pings, and a later call tells the result.
+  // Checks an idle connection. One call sends a ping, and a later call returns true if that ping is
+  // still unacknowledged.
+  bool idle_and_stalled(Nanos stall);
   uint64_t said() const { return said_; }
   wire::Sever severing() const { return {welcome_.connection, heard_}; }
-  // It confirms all replies that were heard, with their payloads.
+  // Sends a ping that confirms all replies received so far, including their payloads.
   // REQUIRES: no message is half sent, and the socket's buffer has room.
   void ping() { ping(heard_); }
 
-  // ---- one exchange: say, and hear
+  // ---- sending requests and receiving replies
   template <class Message>
   Io say(const Message& message, const Deadline& wait, uint64_t payload_bytes = 0) {
     return send(Message::kType, wire::encode(message, version_), payload_bytes, wait);
   }
-  template <class Message>  // This one sends a short payload in the same system call.
+  // This overload sends a short payload in the same system call as the message.
+  template <class Message>
   Io say(const Message& message, const Deadline& wait, std::span<const uint8_t> payload) {
     return send(Message::kType, wire::encode(message, version_), payload.size(), wait, payload);
   }
   Io send_payload(std::span<iovec> pieces, const Deadline& wait);
-  // The reply but for its payload.
+  // Receives a reply. Any payload must then be read with receive_payload().
   template <class Answer>
   Io hear(Answer* answer, const Deadline& wait) {
     const Io io = receive(Answer::kType, wait);
@@ -97,7 +104,8 @@ class Link final : StallWatch {
     *answer = std::move(*decoded);
     return Io::kDone;
   }
-  uint64_t payload_bytes() const { return header_.payload_bytes; }  // that follow what was heard
+  // Returns the size of the payload that follows the last reply.
+  uint64_t payload_bytes() const { return header_.payload_bytes; }
   Io receive_payload(std::span<iovec> pieces, const Deadline& wait);
 
   template <class Message, class Answer>
@@ -127,13 +135,14 @@ class Link final : StallWatch {
   Nanos moved_at_ = monotonic_now();
   std::string refusal_;
   wire::Why why_ = wire::Why::kProtocol;
-  uint64_t said_ = 0;   // requests
-  uint64_t heard_ = 0;  // replies
+  uint64_t said_ = 0;   // This many requests have been sent.
+  uint64_t heard_ = 0;  // The last reply answered the request with this number.
   uint32_t body_bytes_max_ = wire::kHelloBytesMax;
   wire::FrameHeader header_;
   std::vector<uint8_t> body_;
-  std::array<uint8_t, 4096> buffer_;  // a short reply comes whole with its header
-  std::span<uint8_t> ahead_;          // come, not yet used
+  // This read-ahead buffer lets one system call receive a short reply together with its header.
+  std::array<uint8_t, 4096> buffer_;
+  std::span<uint8_t> ahead_;  // These bytes of buffer_ are received but not yet consumed.
   bool spin_paid_ = true;
   size_t path_ = 0;
   uint8_t path_number_ = wire::kNoPath;

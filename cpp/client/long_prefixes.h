@@ -1,10 +1,15 @@
-// Keeps a chain's head from growing older than the blocks that a put adds to it, on whichever nodes
-// the head is. Otherwise those blocks would outlive it, and be of no use.
+// LongPrefixes marks a chain's prefix as used, on every node that holds part of it, when a put
+// extends the chain. Otherwise the prefix would be evicted first, and the new blocks would be
+// useless.
 //
-// A long head is located once, and each holder is told its part (node/registered_prefixes.h). A put that
-// goes on from the last one then sends each holder only the id of that part. A short head is touched
-// whole, and so is every head in a cluster with a process before wire 4.
-// Threads: any; a LongPrefix belongs to one put, from touch_long() to keep().
+//   1. A put skips a long prefix. The client locates the prefix once, and registers with each
+//      holder the keys stored there (node/registered_prefixes.h).
+//   2. The next put that extends the chain sends each holder only the id of its registration.
+//   3. If a holder no longer knows the id, or the entry has expired, the client repeats step 1.
+//
+// A short prefix is touched key by key, as is every prefix if any server is older than wire version
+// 4.
+// Threads: all methods are thread-safe. One put owns a LongPrefix from touch_long() to keep().
 #pragma once
 
 #include <map>
@@ -19,18 +24,18 @@
 
 namespace kvstore {
 
-// `Map` is ClusterMap, or the simulation's, which does the I/O.
+// `Map` does the I/O. It is ClusterMap, or a fake in the simulation.
 template <class Map>
 class LongPrefixes {
  public:
   using MemberPtr = typename Map::MemberPtr;
   struct LongPrefix {
     struct Holder {
-      uint64_t id = 0;    // of its part
-      size_t blocks = 0;  // that it was seen to hold
+      uint64_t id = 0;    // The node's share of the prefix is registered under this id.
+      size_t blocks = 0;  // The node is known to hold this many blocks of the prefix.
       bool took_last_put = false;
     };
-    // A holder that has left the map does not stay connected for this.
+    // The pointers are weak, so that they do not keep a connection to a removed node open.
     std::map<typename MemberPtr::weak_type, Holder, std::owner_less<>> holders;
     Nanos expires = 0;
 
@@ -38,7 +43,7 @@ class LongPrefixes {
       const auto found = holders.find(member);
       return found == holders.end() ? Holder() : found->second;
     }
-    // A member has answered this part of the put.
+    // Records a node's reply to its part of a put.
     void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
       const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
       if (held > 0 || holders.contains(member))
@@ -48,18 +53,21 @@ class LongPrefixes {
 
   explicit LongPrefixes(Map& map) : map_(map) {}
 
-  // Before a put. It returns nothing, and does nothing, unless the put's head counts as long.
+  // Marks a long prefix as used before a put. Does nothing and returns nullopt for a short prefix.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Adds blocks of the put to a holder's part, as used. Returns which of them it holds.
+  // Adds keys to the prefix registered with a node, and marks them as used. Returns which of them
+  // the node holds.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // After any other put. The node at `except` has touched its part already.
+  // Marks an unregistered prefix as used after a put. Skips the node at the address `except`, where
+  // the put has already done so.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  static constexpr size_t kPrefixesMax = 4096;  // in one generation
+  // The limit applies to each of the two generations of cached prefixes.
+  static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
     std::vector<size_t> depths(keys.size());
@@ -71,7 +79,7 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Its holders are looked for again soon, but not by every put.
+  // Shortens the prefix's expiry, so that its holders are located again soon, but not on every put.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -86,11 +94,11 @@ class LongPrefixes {
 
   Map& map_;
   std::mutex mutex_;
-  // By chain_id(), in two generations. Guarded by mutex_.
+  // The prefixes are cached by chain_id() in two generations. mutex_ guards both maps.
   std::unordered_map<uint64_t, LongPrefix> prefixes_, older_prefixes_;
 };
 
-// A holder that is slow must not use up the put's time.
+// Caps the deadline at the match timeout, so that a slow node cannot use up the put's time.
 template <class Map>
 CallLimits LongPrefixes<Map>::brief(const CallLimits& limits) const {
   CallLimits own = limits.for_chunk();
@@ -113,7 +121,7 @@ auto LongPrefixes<Map>::locate_parts(KeySpan prefix, std::span<const size_t> dep
   return parts;
 }
 
-// ---- long heads --------------------------------------------------------------------------------
+// ---- long prefixes -----------------------------------------------------------------------------
 
 template <class Map>
 auto LongPrefixes<Map>::touch_long(const PutRequest& request,
@@ -134,7 +142,8 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
   return name(request.keys.first(request.skip), limits);
 }
 
-// The holder of the head's last block often has it all, which spares the master a look at each key.
+// Registers the prefix with its holders. The node with the last block is tried first: it often has
+// the whole prefix, which saves looking up every key on the master.
 template <class Map>
 auto LongPrefixes<Map>::name(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
@@ -193,9 +202,9 @@ void LongPrefixes<Map>::keep(LongPrefix prefix, const PutRequest& request) {
   prefixes_[request.end_id()] = std::move(prefix);
 }
 
-// ---- other heads -------------------------------------------------------------------------------
+// ---- unregistered prefixes ---------------------------------------------------------------------
 
-// The location cache knows one holder of each block.
+// The location cache knows only one holder per block, so the master is asked if there are replicas.
 template <class Map>
 void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
                                     const CallLimits& limits) {

@@ -51,7 +51,7 @@ void MaintenanceThread::work() {
       continue;
     }
     next->running = true;
-    next->due = kNever;  // A wake() during the round sets it to zero.
+    next->due = kNever;  // A wake() during the round resets `due` to zero, so it is not lost.
     num_silent_running_ += next->silent ? 1 : 0;
     lock.unlock();
     const State state = next->round();

@@ -1,9 +1,9 @@
-// The background threads of one client. They do for all of its sessions what no caller should wait
-// for: they reconnect, probe silent nodes, send what is owed, and fill page tables.
+// MaintenanceThread runs the background work of all of a client's sessions: reconnecting, probing
+// unresponsive nodes, sending pending releases and counters, and filling page tables.
 //
-// There is a thread a session, up to kThreadsMax. Sessions whose node is known to be silent never
-// occupy all of them, so frozen nodes do not hold up the upkeep of a healthy one for long.
-// Threads: any.
+// It starts one thread per session, up to kThreadsMax. Sessions with unresponsive nodes never
+// occupy all the threads, so frozen nodes cannot delay the work for a healthy one for long.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <condition_variable>
@@ -19,13 +19,15 @@ namespace kvstore {
 
 class MaintenanceThread {
  public:
-  enum class State : uint8_t { kIdle, kPending, kSilent };  // of a session, after a round
+  // Each round reports whether its session is idle, has work left, or has an unresponsive server.
+  enum class State : uint8_t { kIdle, kPending, kSilent };
 
   ~MaintenanceThread();  // REQUIRES: every session has been removed.
-  // Runs `round` now and then, never twice at once. Throws system_error if there is no thread.
+  // Runs `round` periodically, never twice at once. Throws system_error if a thread cannot be
+  // started.
   void add(const void* session, std::function<State()> round);
-  void wake(const void* session);    // Its next round is due at once.
-  void remove(const void* session);  // It waits for a round that is running.
+  void wake(const void* session);    // Makes the session's next round due immediately.
+  void remove(const void* session);  // Unregisters the session once its running round has ended.
 
  private:
   static constexpr size_t kThreadsMax = 4;
@@ -39,7 +41,7 @@ class MaintenanceThread {
   void work();
 
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::list<Entry> entries_;
   size_t num_silent_running_ = 0;
   bool stopping_ = false;

@@ -19,13 +19,14 @@ namespace {
 
 struct MappedPools {
   std::mutex mutex;
-  // Guarded by mutex.
+  // `mutex` guards the members below.
   std::map<std::array<uint64_t, 3>, std::weak_ptr<MappedPool>> by_files;
   size_t num_ending = 0;
   std::condition_variable ended;
 };
 
-// The table is never destroyed, since threads may use it until the end. A forked child begins anew.
+// The table is never destroyed, since threads may use it until exit. A forked child gets an empty
+// one.
 MappedPools& mapped_pools() {
   static MappedPools* const one = [] {
     pthread_atfork(nullptr, nullptr, [] { new (&mapped_pools()) MappedPools(); });
@@ -41,7 +42,8 @@ void wait_for_ending_pools() {
 }
 
 void end_in_background(MappedPool* pool) {
-  // This handler is registered after the driver's own, so it runs while the driver still works.
+  // This exit handler is registered after the CUDA driver's, so it runs while the driver still
+  // works.
   [[maybe_unused]] static const int registered = std::atexit(wait_for_ending_pools);
   MappedPools& pools = mapped_pools();
   {
@@ -56,7 +58,8 @@ void end_in_background(MappedPool* pool) {
   };
   try {
     std::thread(end).detach();
-  } catch (const std::system_error&) {  // The process can have no further thread.
+  } catch (const std::system_error&) {
+    // No thread could be started, so destroy the pool on this one.
     end();
   }
 }
@@ -67,8 +70,9 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access) {
   void* const mapped = mmap(nullptr, bytes, access, MAP_SHARED | MAP_NORESERVE, file.fd(), 0);
   if (mapped == MAP_FAILED) return nullptr;
   madvise(mapped, bytes, MADV_DONTFORK);
-  madvise(mapped, bytes, MADV_DONTDUMP);  // It is huge, and has other clients' blocks.
-  madvise(mapped, bytes, MADV_HUGEPAGE);  // where the node's memory has them
+  // Keep the pool out of core dumps: it is huge, and contains other clients' blocks.
+  madvise(mapped, bytes, MADV_DONTDUMP);
+  madvise(mapped, bytes, MADV_HUGEPAGE);  // Use huge pages if the node's memory has them.
   return mapped;
 }
 
@@ -88,7 +92,8 @@ std::shared_ptr<MappedPool> MappedPool::of(const Descriptor& data, const Descrip
   std::weak_ptr<MappedPool>& known = pools.by_files[{of_data.st_ino, of_headers.st_ino, bytes}];
   if (auto pool = known.lock()) return pool;
   const auto end = [owner = getpid()](MappedPool* unused) {
-    if (getpid() != owner) return;  // In a forked child its addresses are somebody else's.
+    // A forked child does not inherit the mapping, and must not unmap whatever is at its addresses.
+    if (getpid() != owner) return;
     if (unused->pin.started()) return end_in_background(unused);
     delete unused;
   };

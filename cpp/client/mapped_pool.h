@@ -1,9 +1,10 @@
-// A node's pool in this process's address space. All sessions of the process with that node share
-// it, so its page tables and its pins are paid for once.
+// MappedPool maps a node's pool into this process. All sessions with that node share it, so page
+// tables are filled and memory is page-locked only once.
 //
-// Threads: any.
-// Owns: two mappings, which no forked child inherits, and the pins. Unpinning can take minutes, so
-//   a pool that a GPU has used ends on a thread of its own. Only the process's exit waits for that.
+// Threads: any thread may use it.
+// Ownership: it owns two mappings, which forked children do not inherit, and the page locks.
+// Unlocking can take minutes, so a pool that a GPU has used is destroyed on its own thread. Only
+// process exit waits for that thread.
 #pragma once
 
 #include <atomic>
@@ -15,16 +16,18 @@
 
 namespace kvstore {
 
-// While one step runs, no other thread of the process can map memory, not even to allocate some.
+// Pools are populated and unmapped in small steps, because each step blocks the process's other
+// threads from mapping or allocating memory.
 inline constexpr uint64_t kMapStepBytes = uint64_t{2} << 20;
 
-void* map_shared(const Descriptor& file, uint64_t bytes,
-                 int access);  // It returns null on failure.
+// Returns null on failure.
+void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns null, and leaves the reason in errno. The headers' file stands for one run of the node.
-  // A kept pool is mapped anew, since a pin would not notice a page that was freed in between.
+  // Returns the process's mapping of the pool, or null with errno set. The `headers` file
+  // identifies one run of the node, so a pool is mapped again after a warm restart. Old page locks
+  // could refer to pages freed in between.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);
@@ -33,7 +36,7 @@ struct MappedPool {
   const uint64_t bytes;
   uint8_t* const memory;
   uint8_t* const for_views;
-  std::atomic<uint64_t> populated{0};  // from the front
+  std::atomic<uint64_t> populated{0};  // This many leading bytes are in the page tables.
   PoolPin pin;
 };
 

@@ -11,21 +11,22 @@
 #include <utility>
 
 #ifndef MADV_POPULATE_READ
-#define MADV_POPULATE_READ 22  // Linux 5.14; older headers lack it
+#define MADV_POPULATE_READ 22  // Headers before Linux 5.14 lack this constant.
 #endif
 
 namespace kvstore {
 namespace {
 
-// Long enough, and never shorter: else reading it could end the process.
+// Returns whether the file has at least `bytes` and is sealed against shrinking. Reading a mapping
+// past the end of its file would crash the process.
 bool holds(const Descriptor& file, uint64_t bytes) {
   struct stat what;
   if (fstat(file.fd(), &what) != 0 || static_cast<uint64_t>(what.st_size) < bytes) return false;
   return (fcntl(file.fd(), F_GET_SEALS) & F_SEAL_SHRINK) != 0;
 }
 
-// Unmapping frees nothing until the last client has done it. If the kernel has killed the node for
-// memory, it would kill an engine before that.
+// Frees a dead node's pages now, since unmapping frees them only after the last client has done so.
+// If the node was OOM-killed, the kernel would otherwise kill an engine next.
 void free_pages(uint8_t* memory, uint64_t bytes) {
   for (uint64_t at = 0; at < bytes; at += kMapStepBytes)
     madvise(memory + at, std::min(kMapStepBytes, bytes - at), MADV_REMOVE);
@@ -71,7 +72,8 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
 Mapping::Mapping() : owner_(getpid()) {}
 
 Mapping::~Mapping() {
-  if (getpid() != owner_) {  // The thread is the parent's.
+  // In a forked child, the watcher thread does not exist and must not be joined.
+  if (getpid() != owner_) {
     [[maybe_unused]] const LivenessWatch* const abandoned = watch_.release();
     return;
   }
@@ -87,21 +89,24 @@ void Mapping::pin_for(const Device& device) {
 
 uint64_t Mapping::generation(uint32_t slot) const {
   if (slot >= header_bytes_ / sizeof(SlotHeader)) return 0;
-#ifndef __SANITIZE_THREAD__                             // it does not know fences
-  std::atomic_thread_fence(std::memory_order_acquire);  // what was copied was copied before
+#ifndef __SANITIZE_THREAD__  // ThreadSanitizer does not support fences.
+  // The fence orders the caller's copy of the block before the read of the generation.
+  std::atomic_thread_fence(std::memory_order_acquire);
 #endif
-  if (pages_unneeded()) return 0;  // They may be freed already.
+  if (pages_unneeded()) return 0;  // The dead node's pages may already have been freed.
   return headers_[slot].generation.load(std::memory_order_acquire);
 }
 
 bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted) {
-  std::atomic<uint64_t>& populated = pool_->populated;  // Other sessions advance it too.
+  // Other sessions with the same node advance this counter too.
+  std::atomic<uint64_t>& populated = pool_->populated;
   for (uint64_t done = populated.load(); done < backed && !interrupted() && !node_ended();) {
     const uint64_t step = std::min(kMapStepBytes, backed - done);
-    // Reading makes entries that can be written too, at a quarter of the price of writing. It is a
-    // hint: what does not come now comes with its first use.
+    // Populating for reading also creates writable entries, at a quarter of the cost of populating
+    // for writing. Errors are ignored, since missing pages fault in on first use.
     madvise(memory() + done, step, MADV_POPULATE_READ);
-    // The node may have died during this step, which then has undone a part of the freeing.
+    // If the node died during this step, the step may have reallocated freed pages, so free them
+    // again.
     if (pages_unneeded()) free_pages(memory() + done, step);
     if (populated.compare_exchange_strong(done, done + step)) done += step;
   }

@@ -1,11 +1,13 @@
-// A node's memory as a client on its machine sees it.
+// Mapping gives a client access to the shared memory of a node on the same host.
 //
-// Copies in both directions use one mapping, whose page tables are filled from the first copy on: a
-// client that only matches has none. Views use a read-only one, which maps only what they touch.
+// Reads and writes use one mapping, whose page tables are filled only after the first copy, so a
+// client that only matches does not pay for them. Views use a second, read-only mapping, which is
+// faulted in on demand.
 //
-// Threads: any.
-// Owns: the headers' mapping, and a share in the pool's. Blocks under a hit or view stay readable
-//   when the node is dead. Without any, a dead node's pages are freed at once (SegmentTail).
+// Threads: all methods are thread-safe.
+// Ownership: it owns the mapping of the slot headers, and shares the MappedPool. Blocks held by a
+// hit or view stay readable after the node dies. If there are none, a dead node's pages are freed
+// at once (see SegmentTail).
 #pragma once
 
 #include <atomic>
@@ -22,7 +24,8 @@ namespace kvstore {
 
 class Mapping {
  public:
-  // Null with a reason. `node_ended` is called on a thread of its own, unless the node is of 0.2 or older.
+  // Maps the node's memory, or returns null and sets `error`. A separate thread calls `node_ended`
+  // when the node exits, unless the node runs kvstore 0.2 or older.
   static std::shared_ptr<Mapping> map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error);
@@ -31,23 +34,25 @@ class Mapping {
   Mapping& operator=(const Mapping&) = delete;
 
   uint8_t* memory() const { return pool_->memory; }
-  uint8_t* for_views() const { return pool_->for_views; }  // Writing there ends the process.
-  // Notes that blocks are copied. It returns true for the first call.
+  // Returns the read-only mapping. Writing to it crashes the process.
+  uint8_t* for_views() const { return pool_->for_views; }
+  // Records that the mapping is used for copies. Returns true on the first call.
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
   bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return pool_->bytes; }
-  // The slot's generation now; zero if there is no such slot, or if its pages may have been freed.
+  // Returns the slot's current generation, or zero if the slot does not exist or its pages may have
+  // been freed.
   uint64_t generation(uint32_t slot) const;
   bool contains(const Extent& extent) const {
     return extent.offset <= bytes() && extent.bytes <= bytes() - extent.offset;
   }
 
-  // Enters memory into this process's page tables before a copy has to, up to what the node has
-  // backed; true once it is all there.
+  // Pre-faults the first `backed` bytes, which the node has allocated, so that copies take no page
+  // faults. Returns true once nothing in the pool is left to pre-fault.
   bool populate(uint64_t backed, const std::function<bool()>& interrupted);
   bool needs_populating() const { return used_.load() && pool_->populated.load() < bytes(); }
 
-  // Begins to pin what populate() has entered.
+  // Starts page-locking the memory that populate() has faulted in.
   void pin_for(const Device& device);
   const PoolPin& pin() const { return pool_->pin; }
 
@@ -57,7 +62,7 @@ class Mapping {
     return *reinterpret_cast<const SegmentTail*>(headers_ + header_bytes_ / sizeof(SlotHeader));
   }
   bool pages_unneeded() const { return node_ended() && tail().num_needs.load() == 0; }
-  const pid_t owner_;  // in a forked child these addresses are somebody else's
+  const pid_t owner_;  // Only this process may unmap the memory; a forked child must not.
   std::shared_ptr<MappedPool> pool_;
   const SlotHeader* headers_ = nullptr;
   uint64_t header_bytes_ = 0;

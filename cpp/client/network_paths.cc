@@ -10,11 +10,13 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kRestDoublings = 5;  // up to 8 s
+constexpr unsigned kRestDoublings = 5;  // The delay between probes grows to 8 s.
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
-constexpr double kTrialBytes = 512 << 10;         // the slice of a rail without a rate
-constexpr double kLastSliceBytes = 1 << 20;       // A smaller share is not halved.
-constexpr double kSliceTime = 50 * kMillisecond;  // at most, so that a rail may slow down
+constexpr double kTrialBytes = 512 << 10;  // A path with an unknown rate gets a slice of this size.
+// A worker takes half of its remaining share at a time, until the share is this small.
+constexpr double kLastSliceBytes = 1 << 20;
+// A slice should take at most this long, which limits the delay if its path slows down.
+constexpr double kSliceTime = 50 * kMillisecond;
 
 size_t index_of(Flow flow) { return static_cast<size_t>(flow); }
 
@@ -129,7 +131,7 @@ void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// The node is not told of a spare rail's failure, since its address may well work.
+// A spare path has no number, so its failures are not blamed on a node address that may still work.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -141,7 +143,7 @@ void NetworkPaths::set_gpu(std::string gpu) {
   for (NetworkPath& path : paths_) path.nearness = home_.nearness(path.nic);
 }
 
-// ---- which to use ------------------------------------------------------------------------------
+// ---- choosing a path ---------------------------------------------------------------------------
 
 bool NetworkPaths::up(size_t path) const {
   const std::lock_guard lock(mutex_);
@@ -180,7 +182,7 @@ double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
   return fresh ? path.rate[index_of(flow)] : 0;
 }
 
-// Small calls keep to one rail, unless it has less than half the rate of another.
+// Small calls stay on one path, unless another is more than twice as fast.
 size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
   const std::lock_guard lock(mutex_);
   if (wanted && *wanted < paths_.size() && paths_[*wanted].up) return *wanted;
@@ -196,7 +198,7 @@ size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
   return best;
 }
 
-// A rail without a rate counts as the fastest, so that it gets one.
+// A path with an unknown rate is treated as the fastest, so that it gets traffic and is measured.
 std::optional<size_t> NetworkPaths::deal(Flow flow, uint64_t bytes) {
   const std::lock_guard lock(mutex_);
   const std::vector<size_t> near = nearest();
@@ -242,14 +244,14 @@ std::vector<Address> NetworkPaths::proven() const {
   return addresses;
 }
 
-// ---- what has happened -------------------------------------------------------------------------
+// ---- recording transfers and failures ----------------------------------------------------------
 
 void NetworkPaths::moved(size_t path, Flow flow, uint64_t bytes, Nanos took) {
   const std::lock_guard lock(mutex_);
   NetworkPath& one = paths_[path];
   one.bytes[index_of(flow)] += bytes;
   if (bytes < kMeasuredBytesMin) return;
-  // Times are averaged, not rates, so that one slow slice counts much.
+  // Averaging times instead of rates gives one slow slice a large weight.
   const double before = fresh_rate(one, flow);
   const double time = static_cast<double>(took + 1) / static_cast<double>(bytes);
   one.rate[index_of(flow)] = before == 0 ? 1 / time : 2 / (time + 1 / before);
@@ -269,17 +271,19 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
                           : paths_.emplace_back(NetworkPath{.address = address, .is_spare = true});
 }
 
-// One lost packet may look like a stall. So the first probe comes at once, and only a second
-// failure is worth a warning. An RDMA NIC repeats packets itself, and its probe takes long.
+// On TCP one lost packet can look like a stall, so the path is probed at once and only a second
+// failure logs a warning. An RDMA path warns at the first failure, because its NIC retransmits by
+// itself and its probe is slow.
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // The fault may be at the node's end. Nothing else would notice that of a spare.
+  // The fault may be at the node's end, so probe the idle spare path to the same address too.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
   if (!rdma_ && !other_is_up(path)) {
-    for (const Address& other : addresses_) add_unbound(other);  // Probes try them.
+    // Add a fallback path to every address of the node, for the probes to try.
+    for (const Address& other : addresses_) add_unbound(other);
     if (paths_[path].via == Via{}) return false;
     add_unbound(address).up = true;
   }
@@ -306,7 +310,7 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // A spare that was the last one up has stayed up, whether it works or not.
+  // Probe the spare paths again, because the last path is kept up even if it does not work.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
@@ -331,7 +335,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    if (paths_[at].is_unchecked) found.push_back(at);  // Others are up by then.
+    // Paths that are up are probed last, so that a replacement is ready if one of them fails.
+    if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;
 }
@@ -387,7 +392,7 @@ Slicer::Slice Slicer::next(size_t worker) {
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
-    // The others will be done before this rail has moved one item.
+    // Stop using a slow path if the others would finish before it has moved one item.
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }

@@ -1,11 +1,15 @@
-// The network paths of one kind to one node: pairs of a local NIC and one of its addresses
-// (nic_choice.h), or this host's RDMA NICs. The code calls such a path a *rail*, since a DataPath is a kind of transport.
+// NetworkPaths tracks the health and speed of either the TCP or the RDMA paths to one node. A TCP
+// path pairs a local NIC with one of the node's addresses (nic_choice.h). An RDMA path is one local
+// RDMA NIC.
 //
-//   untried → (a probe in the background) → up → (it stalls) → resting → (a probe) → up
+//   1. A new path is unused until a background probe succeeds. Then it is up.
+//   2. A path that stalls goes down, and "rests" for a backoff period.
+//   3. Another successful probe brings it up again.
 //
-// Calls use the nearest rails that are up. A *spare* rail is none of the chosen pairs, and serves only
-// while all of those rest. Some TCP rail is always up: at worst an unbound spare, which never rests.
-// Threads: any; its mutex is innermost.
+// Calls use the nearest paths that are up. A spare path is not one of the chosen pairs, and is used
+// only while all of those are down. One TCP path is always up: as a last resort, a spare that is
+// not bound to any NIC.
+// Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
 
 #include <array>
@@ -22,40 +26,48 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class NetworkPaths {
  public:
-  // `control` has made the handshake at `dialled`, and its rail is up.
+  // Creates the TCP paths. `control` has completed a handshake at `dialled`, so its path starts as
+  // up.
   NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home);
-  // RDMA rails, one for each of these NICs. All of them may rest, since TCP stands behind them.
+  // Creates one RDMA path for each NIC. All of them may be down at once, since TCP is the fallback.
   NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home);
 
-  size_t size() const;                     // It only grows.
-  size_t first() const { return first_; }  // that of the handshake
+  size_t size() const;                     // Paths are never removed, so their indices stay valid.
+  size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::Wanted* wanted) const;
-  uint8_t number(size_t path) const;  // in the node's list
-  // A link that was down may have left its address to another NIC. It takes new pairs if those use
-  // more NICs, and looks for them now and then. REQUIRES: one thread at a time.
+  uint8_t number(size_t path) const;  // Returns the path's index in the node's address list.
+  // Periodically pairs NICs and addresses again, since a NIC that was down may have come back. The
+  // new pairs are adopted if they use more NICs.
+  // REQUIRES: only one thread calls this method at a time.
   void choose_again();
-  std::string shared_nics() const;  // those that lead to several addresses, for a message
+  // Lists the NICs that serve more than one address, for use in a warning.
+  std::string shared_nics() const;
   void set_gpu(std::string gpu);
 
-  // ---- which to use
+  // ---- choosing a path
   bool up(size_t path) const;
   bool has_worked(size_t path) const;
-  bool has_other(size_t path) const;  // that is up
+  bool has_other(size_t path) const;  // Returns whether any other path is up.
   size_t pick(std::optional<size_t> wanted) const;
-  // Returns the rail for the next so many bytes, so that each carries a share by its rate.
+  // Picks the path for the next `bytes` bytes, so that each path's share is proportional to its
+  // rate.
   std::optional<size_t> deal(Flow flow, uint64_t bytes);
-  std::vector<size_t> for_slices(Flow flow) const;  // Those without a rate come first.
-  double rate(size_t path, Flow flow) const;        // in bytes a nanosecond; zero is unknown
+  // Returns the paths to split a transfer over: unmeasured paths first, then the fastest.
+  std::vector<size_t> for_slices(Flow flow) const;
+  // Returns the path's rate in bytes per nanosecond, or zero if it is unknown.
+  double rate(size_t path, Flow flow) const;
   std::vector<Address> proven() const;
 
-  // ---- what has happened
+  // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // It returns false for the last, unbound TCP rail. One that is `hopeless` comes to rest for minutes.
+  // Marks a path as down. Returns false, and leaves it up, if it is the last TCP path and is not
+  // bound to a NIC. With `permanent`, the delay between probes grows to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
-  std::vector<size_t> due() const;        // for a probe
-  std::vector<size_t> take_unreported();  // the rails that have gone down
+  std::vector<size_t> due() const;  // Returns the paths that are due for a probe.
+  // Returns the paths that have gone down since the last call.
+  std::vector<size_t> take_unreported();
 
   std::vector<PathReport> report() const;
 
@@ -63,56 +75,65 @@ class NetworkPaths {
   struct NetworkPath {
     Address address;
     uint8_t number = wire::kNoPath;
-    std::string name = address.text();  // of the node's end
-    std::string nic{};  // of this host; an unbound rail's is known once it has worked
+    std::string name = address.text();  // A path is named after the node's address or NIC.
+    std::string nic{};  // The local NIC of an unbound path is known only after the path has worked.
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    bool is_unchecked = false;  // It is up, but needs a probe: a handshake has only small packets.
+    // If set, the path is up but still needs a probe, for example because a handshake tests only
+    // small packets.
+    bool is_unchecked = false;
     bool up = false, proven = false, warned = false, unreported = false;
-    unsigned rests = 0;  // since it last worked for long
+    // This failure count sets the backoff. It resets after a long healthy period.
+    unsigned rests = 0;
     Nanos up_since = 0, probe_at = 0;
     uint64_t failures = 0;
-    // By flow.
+    // The arrays below are indexed by Flow.
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    std::array<double, 2> ahead{};  // what deal() has given it beyond others, weighted by its rate
+    // `ahead` counts the bytes assigned to this path beyond those of the least loaded path,
+    // weighted by rate.
+    std::array<double, 2> ahead{};
   };
-  // REQUIRES (all): mutex_ held.
+  // REQUIRES (all methods below): mutex_ is held.
   void adopt(std::vector<NicChoice> choices);
-  NetworkPath* unbound(const Address& address);  // It takes the kernel's route, and may be null.
-  NetworkPath& add_unbound(const Address& address);  // as a spare, unless there is one
+  // Returns the path to `address` that lets the kernel choose the NIC, or null.
+  NetworkPath* unbound(const Address& address);
+  // Returns the unbound path to `address`, adding it as a spare if there is none.
+  NetworkPath& add_unbound(const Address& address);
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t path) const;
   static double fresh_rate(const NetworkPath& path, Flow flow);
 
   const std::string node_;
   const bool rdma_ = false;
-  const size_t turn_ = random_id().low >> 1;  // Clients begin at different rails.
+  // This random offset makes different clients start on different paths.
+  const size_t turn_ = random_id().low >> 1;
   size_t first_ = 0;
-  std::vector<Address> addresses_;  // These two are constant.
+  std::vector<Address> addresses_;  // addresses_ and numbers_ are constant after construction.
   std::vector<uint8_t> numbers_;
   Nanos choose_at_ = 0;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   Home home_;
   std::vector<NicChoice> choices_;
   std::vector<NetworkPath> paths_;
 };
 
-// Deals the items of one transfer to workers, one or more on each rail. A slice is sized by its
-// rail's rate and by what is left, so that all workers end at about the same time.
-// Threads: any.
+// Slicer divides the items of one transfer among workers, each of which uses one path. It sizes
+// slices by the path's rate and the remaining work, so that all workers finish at about the same
+// time.
+// Threads: next() is thread-safe.
 class Slicer {
  public:
-  // `ways` has each worker's rail.
+  // `ways` gives the path that each worker uses.
   Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> ways, size_t items,
          uint64_t bytes);
   struct Slice {
     size_t first = 0, count = 0;
   };
-  Slice next(size_t worker);  // After an empty one that worker is done.
+  Slice next(size_t worker);  // Returns the worker's next slice, or an empty one when it is done.
 
  private:
   const NetworkPaths& paths_;
@@ -120,8 +141,8 @@ class Slicer {
   const size_t items_;
   const double item_bytes_;
   std::mutex mutex_;
-  // Guarded by mutex_.
-  std::vector<std::optional<size_t>> ways_;  // Those of workers that are done are empty.
+  // mutex_ guards the members below.
+  std::vector<std::optional<size_t>> ways_;  // A finished worker's path is nullopt.
   size_t dealt_ = 0;
 };
 

@@ -11,10 +11,13 @@ namespace {
 
 struct Pairing {
   NicChoice choice;
-  unsigned affinity = 0;  // Rails are numbered alike on all hosts, so their addresses share bits.
+  // The affinity counts the leading bits that the two IP addresses share. In a rail-optimised
+  // fabric, NICs on the same rail have similar addresses.
+  unsigned affinity = 0;
 };
 
-// The first one is the kernel's choice.
+// Returns the local NICs that can reach `ip`. The first entry is the one that the kernel would
+// choose.
 std::vector<Pairing> pairings_for(size_t address, const std::string& ip,
                                   const std::vector<LocalAddress>& locals, const Home& home,
                                   Routes& routes) {
@@ -54,7 +57,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
   std::map<std::string, size_t> num_usual, num_chosen;
   std::map<std::string, Nearness> nearness;
   for (size_t address = 0; address < addresses.size(); ++address) {
-    std::string error;  // The kernel chooses for a name with several addresses, or none.
+    // If a name does not resolve to exactly one IP address, the kernel chooses the NIC.
+    std::string error;
     const std::vector<std::string> ips = resolve_host(addresses[address].host, wait, &error);
     for (Pairing& one :
          pairings_for(address, ips.size() == 1 ? ips[0] : "", locals, home, routes)) {
@@ -64,7 +68,7 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Routes by destination stand. Those that send several addresses one way have decided nothing.
+  // The kernel's route is preferred, unless it sends several addresses through the same NIC.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

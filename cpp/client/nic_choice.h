@@ -1,9 +1,10 @@
-// Which NIC of this host leads to which address of a node.
+// choose_nics() pairs the NICs of this host with the addresses of a node.
 //
-// A NIC can lead to an address if the kernel routes that address there, by destination or for the
-// NIC's source address, or if both are in one flat subnet. Each address gets one such NIC, and
-// each of the user's NICs one address. No NIC gets a second address while another could take it.
-// Threads: any. Every call asks the kernel anew.
+// A NIC can serve an address if the kernel routes the address through it (by destination or by
+// source address), or if both are in one flat subnet. Each address gets one such NIC, and each NIC
+// that the user listed gets one address. No NIC gets a second address that an unused NIC could
+// serve.
+// Threads: any thread may call it. Every call queries the kernel; nothing is cached.
 #pragma once
 
 #include "client/topology.h"
@@ -12,12 +13,12 @@
 namespace kvstore {
 
 struct NicChoice {
-  size_t address = 0;    // its place among the node's
-  Via via{};             // It is empty if the kernel has to choose.
-  std::string nic{};     // of `via`
-  bool is_usual = true;  // An unbound socket would take the same NIC.
+  size_t address = 0;    // `address` is an index into the node's address list.
+  Via via{};             // An empty `via` lets the kernel choose the route.
+  std::string nic{};     // This local NIC has the source address in `via`.
+  bool is_usual = true;  // If set, the kernel would choose the same NIC for an unbound socket.
 };
-// They come in the order of the addresses.
+// Returns the chosen pairs, sorted by address index.
 std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Home& home);
 
 }  // namespace kvstore

@@ -43,7 +43,8 @@ DataPath::DataPath(NodeClient& client) : client_(client), session_(client.sessio
 void NodeClient::end() {
   if (ended_.exchange(true)) return;
   session_->leave(views_.load() > 0);
-  if (views_.load() == 0) session_->end();  // Otherwise the last view's release does.
+  // If views are still open, releasing the last one ends the session.
+  if (views_.load() == 0) session_->end();
 }
 
 void NodeClient::fail(Io io) const {
@@ -70,13 +71,14 @@ Answer NodeClient::request(const Message& message, bool retry, Nanos timeout,
   return answer;
 }
 
-// A scheduler waits for a match, so a silent node is not asked at all.
+// Returns the timeout of a match. Throws at once if the node is known to be unresponsive, because a
+// match blocks the scheduler.
 Nanos NodeClient::match_timeout() const {
   if (session_->silent()) fail(Io::kLost);
   return session_->options().locate;
 }
 
-// Bounds a request that walks through the node's whole table.
+// Returns the timeout for a request that scans the node's whole table.
 Nanos NodeClient::scan_timeout() const {
   return std::max(timing.call.scan, session_->options().timeout);
 }
@@ -92,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// Blocks on a GPU that were not staged stay with shared memory, even if the session has lost it
-// during their call: TCP cannot take them.
+// Unstaged GPU blocks stay on the shared-memory path even if the session loses shared memory during
+// the call, because TCP cannot access GPU memory.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -102,7 +104,8 @@ DataPath& NodeClient::path_for(const Memories& blocks) const {
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
-  use_gpu(call->device());  // A cluster meets some nodes only now.
+  // A cluster client may have connected to this node after the GPU was announced.
+  use_gpu(call->device());
   return !path().takes_gpu(call->device(), range);
 }
 
@@ -117,7 +120,8 @@ wire::Chained NodeClient::chain(wire::Chain message, const CallLimits& limits) {
   return answered ? answer : wire::Chained();
 }
 
-// Unless the caller has seen to it, a long head is named first if the node does not know it.
+// Builds the Reserve message. First registers a long prefix with the node, unless the caller has
+// done so or the node already knows it.
 wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallLimits& limits) {
   wire::Reserve message;
   if (request.has_long_prefix() && session_->wire_version() >= 4) {
@@ -151,7 +155,7 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                                 : put_from_gpu(*this, request, blocks, limits);
 }
 
-// A staged write has the range of all blocks at once: it is one layer of one step.
+// A staged write uses one chunk for all blocks, since it covers only one layer of one engine step.
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
@@ -174,10 +178,11 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // A Put message never waits for room, so the blocks that found none are put again in steps.
+  // An inline Put never waits for space, so blocks that found none are retried with reserve, write
+  // and commit.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  again.after.reset();  // The node's part of the chain has grown.
+  again.after.reset();  // The first put extended the registered prefix, so its id is stale.
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
     Status& status = outcome.statuses[first + i];
@@ -188,7 +193,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   return outcome;
 }
 
-// The message is sent again only if the node says that it never came.
+// Puts the blocks in one message, which is resent only if the node confirms that it never arrived.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
   if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
@@ -247,13 +252,15 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   if (exchange.ok()) exchange.call(message, &granted, false);
   const Io io = exchange.finish();
   if (take_granted(*grants, io, std::move(granted)) && !request.is_confirmed()) {
-    commit_by(limits, *grants, 0, Status::kCancelled);  // The caller's next put may need the slots.
+    // Abort the put right away, because the caller's next put may need the slots.
+    commit_by(limits, *grants, 0, Status::kCancelled);
     std::ranges::fill(grants->statuses, Status::kCancelled);
   }
   return grants;
 }
 
-// Returns false, and ends the put, if it is not known what the node has granted.
+// Copies the node's reply into `grants`. Aborts the put and returns false if the reply is missing
+// or malformed.
 bool NodeClient::take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const {
   const size_t count = grants.items.size();
   if (io != Io::kDone || granted.statuses.size() != count || granted.slots.size() != count) {
@@ -283,7 +290,7 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
     if (limits.deadline != kNever)
       message.wait_ns = std::min(timing.call.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;
-    // The node answers after the slice at the latest; the round trip takes a little longer.
+    // The node waits at most room_slice for space, so allow that plus time for the round trip.
     Nanos until = monotonic_now() + timing.call.room_slice + session_->options().timeout;
     if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.call.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
@@ -322,8 +329,8 @@ PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants,
   const Nanos deadline = limits.for_chunk().deadline;
   if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.call.late_commit;
-  } else if (end > 0 &&
-             deadline != kNever) {  // The caller allows more than usual, and may cancel that.
+  } else if (end > 0 && deadline != kNever) {
+    // Use the caller's longer deadline, and let the caller cancel the wait.
     wait = reply_wait(limits);
   }
   wire::PutDone done;
@@ -348,7 +355,7 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     outcome.message = "the node no longer knows this put: it was restarted, or gave it up";
   } else {
     for (size_t i = 0; i < done.statuses.size(); ++i) {
-      // A block that was never written is not damaged.
+      // Report a block that was never fully written as cancelled instead of corrupt.
       if (done.statuses[i] == Status::kCorrupt && grants.items[i].written().empty())
         done.statuses[i] = Status::kCancelled;
     }
@@ -399,7 +406,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// The reply to Exists carries no version, so an empty Match follows it in the same round trip.
+// The reply to Exists lacks the namespace version, so an empty Match fetches it in the same round
+// trip.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -420,7 +428,7 @@ GetOutcome NodeClient::get(std::span<const BlockKey> keys, const Memories& block
   const auto get_step = [&](KeySpan asked, const Memories& into, const CallLimits& own) {
     return path_for(into).get(asked, into, range, own);
   };
-  // If this message is lost, the blocks are only evicted in another order.
+  // A failed touch is ignored, because it affects only the eviction order.
   const auto make_touch = [this] {
     return [session = session_](KeySpan all, const CallLimits& own) {
       const wire::Apply message{static_cast<uint8_t>(KeyOperation::kTouch),
@@ -512,7 +520,8 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
 
 std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, size_t skip,
                                                bool run) {
-  if (skip == keys.size()) return leases_of({}, 0);  // after a miss
+  // After a miss there is nothing to lease, so no request is sent.
+  if (skip == keys.size()) return leases_of({}, 0);
   Io failed = Io::kDone;
   // If the node does not answer, the batch is empty.
   return lease(keys, skip, run, session_->default_wait(), &failed, run && views_likely_.load());
@@ -568,7 +577,8 @@ std::vector<Status> NodeClient::verify(LeaseBatch& batch) {
 
 Id NodeClient::ticket(LeaseBatch& batch, const Id& name) {
   const auto& leases = static_cast<RemoteLeases&>(batch);
-  if (leases.incarnation != session_->incarnation()) return {};  // The lease has ended.
+  // A lease from an earlier session has ended, and cannot get a ticket.
+  if (leases.incarnation != session_->incarnation()) return {};
   return request<wire::TicketIs>(wire::Ticket{{leases.id}, name}, true).ticket;
 }
 
@@ -578,18 +588,19 @@ std::shared_ptr<LeaseBatch> NodeClient::redeem(const Id& ticket) {
   return answer.lease == 0 ? nullptr : leases_of(std::move(answer), incarnation);
 }
 
-// If the message is lost, the node's background scrub finds the block.
+// The report needs no reply: if it is lost, the node's background scrub finds the corrupt block.
 void NodeClient::complain(const RemoteLeases& leases, size_t item) {
   Exchange(*session_, session_->default_wait())
       .send(wire::Complain{leases.id, static_cast<uint32_t>(item)});
 }
 
-// ---- the rest ----------------------------------------------------------------------------------
+// ---- pins, removals and administration ---------------------------------------------------------
 
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
-  // An older node has no bound for a prefetch, so it promotes the blocks when they are read.
+  // A node before wire version 5 cannot limit prefetching, so only count the blocks. The node
+  // promotes them when they are read.
   if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
@@ -607,7 +618,8 @@ size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {
   return count;
 }
 
-// A node before wire 5 gives only a count. If that leaves it open, it has pinned the blocks that it holds.
+// A node before wire version 5 returns only a count. If it pinned just some of the keys, exists()
+// finds out which.
 SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit) {
   if (limit.ttl > 0 && session_->wire_version() < 5) {
     throw std::system_error(
@@ -638,7 +650,7 @@ Removed NodeClient::remove(KeySpan keys) {
 
 wire::Applied NodeClient::try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation,
                                     PinLimit limit) {
-  // A pin, an unpin or a removal whose answer was lost is not asked again: it may count twice.
+  // Only a touch is retried after a lost reply. A pin, unpin or removal could take effect twice.
   const bool retry = operation == KeyOperation::kTouch;
   wire::Apply message{static_cast<uint8_t>(operation), {keys.begin(), keys.end()}};
   message.wait_ns = ssd_wait(session_->default_wait());

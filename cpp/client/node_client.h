@@ -1,8 +1,9 @@
-// The client of one node in another process. It speaks the messages; a DataPath moves the blocks.
+// NodeClient is the Transport to one node in another process. It sends the protocol's messages, and
+// a DataPath moves the block bytes.
 //
-// Calls without limits of their own wait as long as ClientOptions::timeout. Those whose result
-// cannot say "the node did not answer" throw system_error.
-// Threads: any.
+// Calls without CallLimits time out after ClientOptions::timeout. If the node does not answer and
+// the return type cannot express that, the call throws system_error.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <memory>
@@ -19,19 +20,21 @@ namespace kvstore {
 
 class NodeClient;
 
-// What a node has granted or leased, and in which incarnation.
+// RemoteGrants and RemoteLeases record the incarnation of the session that created them, because
+// they become invalid when the session is replaced.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;
-  std::vector<Checksums> parts;      // The items' `parts` point here.
-  std::shared_ptr<Mapping> mapping;  // It is null unless memory is shared.
+  std::vector<Checksums> parts;      // This vector owns the checksums that the items point to.
+  std::shared_ptr<Mapping> mapping;  // The mapping is null unless memory is shared.
   bool viewed = false;
 };
 
-// How blocks move between the caller's memory and a node. A path implements write and read, and
-// overrides the other verbs where it has a shorter way. The verbs mean what they do in Transport.
+// A DataPath moves blocks between the caller's memory and a node. Subclasses implement write() and
+// read(), and override other methods where they have a shortcut. The methods have the same meaning
+// as in Transport.
 class DataPath {
  public:
   explicit DataPath(NodeClient& client);
@@ -39,13 +42,14 @@ class DataPath {
   virtual const char* name() const = 0;
   virtual std::string reason() const { return session_.reason(); }
 
-  // Returns whether these blocks are few enough bytes to go inside one Put message.
+  // Returns whether the blocks are small enough to be sent inside one Put message.
   virtual bool inlines(const Memories& blocks) const {
     return total_bytes(blocks) <= wire::kInlineBytesMax;
   }
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
-  // Sends the blocks without waiting for their grant. Returns nothing if that does not pay here.
+  // Sends the blocks without waiting for the node to grant slots. Returns nullopt if this shortcut
+  // does not apply.
   virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
                                                 const CallLimits&) {
     return std::nullopt;
@@ -59,12 +63,13 @@ class DataPath {
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
-  // Returns whether read() takes a strided range of whole parts of these blocks.
+  // Returns whether read() accepts a strided, part-aligned range for these blocks.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
-  // Returns whether the leases still hold, or nothing if only the node knows.
+  // Returns whether the leases are still valid, or nullopt if only the node knows.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
   virtual bool can_view(const RemoteLeases&) const { return false; }
-  // Returns whether write, get and read take blocks on this GPU. Else they are staged for the path.
+  // Returns whether write(), get() and read() accept blocks on this GPU. If not, the caller stages
+  // them in host memory.
   virtual bool takes_gpu(const Device&, ByteRange) { return false; }
   virtual std::string gpu_path(const Device& device) const {
     return device.describe("through pinned buffers, reordered on the GPU");
@@ -90,7 +95,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::string reason() const override { return path().reason(); }
   bool local() const override { return false; }
   bool quick() const override { return false; }
-  void wake() override {}  // A call that waits for a socket checks `cancelled` by itself.
+  // wake() has nothing to do, because calls that wait on a socket poll `cancelled`.
+  void wake() override {}
   uint32_t version() override { return session_->version(); }
   uint64_t pool_bytes() override { return session_->pool_bytes(); }
   uint64_t view_bytes_max() override { return session_->view_bytes_max(); }
@@ -135,7 +141,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
   Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
-  Id ticket(LeaseBatch& leases, const Id& name);  // A node of wire 1 chooses the name itself.
+  // Creates a ticket with the given name. A node of wire version 1 chooses its own name instead.
+  Id ticket(LeaseBatch& leases, const Id& name);
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, std::span<const BlockKey> keys) override;
@@ -148,17 +155,19 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
     require_handshake();
     throw_not_a_cluster();
   }
-  // What it does may not last.
+  // Sends the operation and returns the raw reply. The caller must check Applied::lasts, which is
+  // false if a restart could undo the change.
   wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
                           PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override;
-  SessionPins::Pinned pin(KeySpan keys, size_t* count,
-                          PinLimit limit);  // The caller must note the pins.
-  // As apply(kTouch), within the limits; it returns zero if the node does not answer.
+  // The caller must record the result in SessionPins.
+  SessionPins::Pinned pin(KeySpan keys, size_t* count, PinLimit limit);
+  // Marks the blocks as used, and returns how many the node holds, or zero if it does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
-  wire::Chained chain(wire::Chain message, const CallLimits& limits);  // It is empty likewise.
+  // Registers or refreshes a long prefix. Returns an empty reply if the node does not answer.
+  wire::Chained chain(wire::Chain message, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
-  uint32_t raise_upsert_counter(uint32_t to);  // Returns its value.
+  uint32_t raise_upsert_counter(uint32_t to);  // Returns the counter's new value.
   std::vector<Listed> list() override;
   UsageReport usage() override;
   void add_client_counters(wire::ClientCounters client_counters) override {
@@ -170,22 +179,24 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<BlockKey> take_evicted() override { return {}; }
   void end() override;
 
-  // ---- for the data paths
+  // ---- methods that the data paths call
   NodeSession& session() const { return *session_; }
   Copier& copier() const { return *copier_; }
-  // Bounds the moving of bytes. A call without a deadline still ends.
+  // Returns the deadline for transferring blocks. A call without a deadline gets a default one.
   Deadline copy_wait(const CallLimits& limits) const;
-  // Bounds a request that moves few bytes or none.
+  // Returns the deadline for a request with little or no payload.
   Deadline reply_wait(const CallLimits& limits) const;
-  // Puts in one message if the path inlines the blocks, else by reserve → write → commit.
+  // Puts small blocks in one message, and larger ones with separate reserve, write and commit
+  // steps.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
-  // Returns a put's grants as they are before the node's answer, and the message that asks for it.
+  // Prepares a put. Returns a batch that has no slots yet, and the Reserve message that requests
+  // them.
   std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(const PutRequest& request,
                                                                     const CallLimits& limits);
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
   PutOutcome commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                        Status otherwise);
-  // Ends a put whose commit of `end` items had this result.
+  // Builds a put's outcome from the result of committing its first `end` items.
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
                                       const Deadline& wait, Io* failed, bool view = false,
@@ -194,14 +205,16 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   void complain(const RemoteLeases& leases, size_t item);
 
  private:
-  // Each incarnation's handshake decides whether memory is shared.
+  // The data path can change after a reconnection, since each handshake decides whether memory is
+  // shared.
   DataPath& path() const { return session_->shares_memory() ? *shm_path_ : *network_path_; }
   DataPath& path_for(const Memories& blocks) const;
   bool must_stage(const Memories& blocks, ByteRange range);
   template <class Answer, class Message>
   Answer request(const Message& message, bool retry, Nanos timeout = 0,
                  uint64_t* incarnation = nullptr);
-  // Only the handshake shows that the server is no master. This throws while nobody answers.
+  // Forces the first handshake, which shows whether the server is a node or a master. Throws if no
+  // server answers.
   void require_handshake() {
     if (!session_->handshake_done()) usage();
   }
@@ -215,20 +228,22 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::shared_ptr<RemoteLeases> leases_of(wire::Leased answer, uint64_t incarnation);
 
   const std::shared_ptr<NodeSession> session_;
-  const std::shared_ptr<Copier> copier_;  // All nodes of a cluster share it.
+  const std::shared_ptr<Copier> copier_;  // The clients of all nodes in a cluster share one copier.
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
   Loans loans_;
-  const uint64_t pin_owner_ = random_id().low | 1;  // as in wire::Apply
-  SessionPins pins_;  // A cluster's client has one for all its nodes, and leaves this empty.
-  std::atomic<uint64_t> views_{0};  // view leases that are not released
-  // If the last hit was viewed, the next lookup asks for a view at once and saves a round trip.
+  // This id identifies the client's time-limited pins across sessions (wire::Apply::owner).
+  const uint64_t pin_owner_ = random_id().low | 1;
+  SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
+  std::atomic<uint64_t> views_{0};  // This many view leases are still open.
+  // If the last hit was read as a zero-copy view, the next lookup requests a view up front to save
+  // a round trip.
   std::atomic<bool> views_likely_{false};
   std::atomic<uint64_t> watch_seen_{0};
   std::atomic<bool> ended_{false};
 };
 
-// Asks a node or a master what only wire 3 knows. Throws system_error.
+// Sends a request that needs wire version 3 or later. Throws system_error on failure.
 template <class Answer>
 Answer ask_wire3(NodeSession& session, const auto& message) {
   if (session.handshake_done() && session.wire_version() < 3) {
@@ -245,7 +260,8 @@ Answer ask_wire3(NodeSession& session, const auto& message) {
   return answer;
 }
 
-// The answer includes all that this client has counted.
+// Fetches the hit statistics, after sending this client's pending counters so that they are
+// included.
 wire::HitStatsReply ask_hit_stats(NodeSession& session);
 
 Status status_of(Io io);

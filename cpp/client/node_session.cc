@@ -35,7 +35,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     if (!session->install(std::move(opened), failure)) return nullptr;
   } else {
     if (options.wait || failure->io == Io::kRefused) return nullptr;
-    // Calls with more time wait for a member.
+    // Mark a cluster node that timed out as late instead of down, so that calls with longer
+    // timeouts wait for it.
     if (options.member && failure->io == Io::kTimedOut) {
       session->health_.on_timeout(began, monotonic_now());
       session->health_.on_probe();
@@ -49,12 +50,12 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     return state;
   });
   if (session->tcp_paths() != nullptr || session->late())
-    session->wake_maintenance();  // It probes.
+    session->wake_maintenance();  // Start probing the node and its paths right away.
   return session;
 }
 
 void NodeSession::leave(bool views_open) {
-  // A timeout drops the connection. Wait the full time if releases must still go over it.
+  // A timeout closes the control connection, so wait the full time if releases still need it.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -68,7 +69,8 @@ void NodeSession::leave(bool views_open) {
   const Io io = control->ask(wire::Leave{}, &left, {deadline});
   lock.lock();
   connecting_ = false;
-  // A node that does not answer finds out by the connection's end.
+  // If the node did not answer, the connection is closed, so that the node notices the client has
+  // left.
   if (io == Io::kDone) control_ = std::move(control);
 }
 
@@ -77,9 +79,12 @@ void NodeSession::end() {
     ending_.store(true);
     changed_.notify_all();
     maintenance_->remove(this);
-    // A node may come to a reservation after its client has left, and grant it for ever.
+    // Send pending aborts before closing. A node may handle a reservation after its client has
+    // left, and would then hold the slots forever.
     std::unique_lock lock(mutex_);
-    health_.on_answer();  // The keeper, which would have probed the node, is gone.
+    // Reset the circuit breaker for a last attempt, since the maintenance thread no longer probes
+    // the node.
+    health_.on_answer();
     if (control_ != nullptr) {
       lock.unlock();
       const Deadline wait{monotonic_now() + std::min(options_.timeout, timing.session.goodbye)};
@@ -91,7 +96,7 @@ void NodeSession::end() {
     paths_.forget_session();
     control_.reset();
     const auto remote_memory = std::move(current_.remote_memory);
-    lock.unlock();  // Its probes end.
+    lock.unlock();  // Destroying remote_memory joins its probe threads, so unlock first.
   });
 }
 
@@ -114,7 +119,8 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   control.descriptors().clear();
   std::shared_ptr<NetworkPaths> paths = choose_paths(opened);
   const std::lock_guard lock(mutex_);
-  master_.store(welcome.master);  // Who sees the handshake as done must see these too.
+  // Store the role and wire version first, so that they are valid once handshake_done() is true.
+  master_.store(welcome.master);
   wire_version_.store(control.version());
   if (!welcome.taken_over) begin_incarnation(opened, std::move(paths));
   current_.mapping = std::move(mapping);
@@ -137,7 +143,8 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    if (const auto alive = maintenance.lock()) alive->wake(session);  // A lease may outlive both.
+    // A lease can keep this callback alive longer than the session and the maintenance thread.
+    if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
                       &failure->detail);
@@ -148,7 +155,7 @@ std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened)
   Link& control = *opened.control;
   const wire::Welcome& welcome = control.welcome();
   std::shared_ptr<NetworkPaths> paths;
-  // With one address there is a choice only if the user has made one.
+  // A node with a single address needs path selection only if the user has listed NICs.
   const bool is_remote = !opened.address.local();
   const bool has_choice =
       !options_.nics.empty() && !welcome.master && is_remote && !control.is_on_this_host();
@@ -162,7 +169,7 @@ std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened)
   return paths;
 }
 
-// Drops what belonged to the previous session, which the node has not taken over.
+// Drops the state of the previous session, which the node has not resumed.
 // REQUIRES: mutex_ is held.
 void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPaths> paths) {
   const wire::Welcome& welcome = opened.control->welcome();
@@ -180,15 +187,15 @@ void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPa
   incarnation_.fetch_add(1);
   version_.store(welcome.namespace_version);
   retire_mapping();
-  current_.remote_memory.swap(
-      opened.remote_memory);  // The old one's probes are waited for without the lock.
+  // Swapping lets the old RemoteMemory join its probe threads after the lock is released.
+  current_.remote_memory.swap(opened.remote_memory);
   current_.paths = std::move(paths);
   if (current_.paths != nullptr) wake_maintenance();
   paths_.forget_session();
   pool_.close_idle();
 }
 
-// One thread connects, and the others wait for its result.
+// Reconnects if the control connection is lost. One thread connects, and the others wait for it.
 bool NodeSession::ensure_session(const Deadline& wait, Io* failed) {
   std::unique_lock lock(mutex_);
   while (true) {
@@ -220,7 +227,8 @@ bool NodeSession::ensure_session(const Deadline& wait, Io* failed) {
   connecting_ = false;
   if (!connected) health_.on_failed_handshake(failure, true, monotonic_now());
   if (failure.io == Io::kTimedOut) note_timeout(began);
-  // A dead node's memory stays as long as anybody maps it, and the next node needs it to start.
+  // Unmap a dead node's pool: it stays allocated while any process maps it, and a restarted node
+  // needs the memory.
   if (failure.io == Io::kLost || failure.io == Io::kRefused) retire_mapping();
   changed_.notify_all();
   return connected;
@@ -290,7 +298,8 @@ void NodeSession::use_gpu(const Device& device) {
   wake_maintenance();
 }
 
-// Versions only grow, within one incarnation.
+// Records a namespace version from a reply. Older versions and replies from earlier sessions are
+// ignored.
 void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
   uint32_t known = version_.load();
   while (version > known && incarnation == incarnation_.load() &&
@@ -300,13 +309,14 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- health ------------------------------------------------------------------------------------
 
-// The call's deadline may have been short, so the keeper probes at once.
+// The maintenance thread probes the server at once, because the call may only have had a short
+// deadline.
 void NodeSession::note_timeout(Nanos since) {
   if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
 
-// Returns false if the node stays silent. The first probe is short, because the keeper limits the
-// threads of silent sessions only once it knows them.
+// Returns false if the node is still unresponsive. The first probe is short, because
+// MaintenanceThread limits the threads spent on unresponsive nodes only after a probe has failed.
 bool NodeSession::probe() {
   Deadline wait = maintenance_wait();
   {
@@ -385,7 +395,8 @@ NodeSession::Connection NodeSession::open_connection(const Deadline& wait, Failu
     if (connection || failure->io != Io::kLost || !paths->fail(way, "no connection")) break;
     wake_maintenance();
   }
-  // If the socket's file has gone under a live session, messages take TCP. The mapping stays.
+  // If the unix socket's file was deleted during the session, send messages over TCP. Blocks still
+  // use shared memory.
   const bool by_tcp = !connection &&
                       (failure->io == Io::kLost || failure->is_refusal(wire::Why::kSession)) &&
                       next.address.local() && !options_.address.local();
@@ -425,7 +436,7 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
       return watched({std::move(link), incarnation_.load(), current_.paths});
     }
     if (over(wait, lock, failed)) return {};
-    // Nobody else would probe.
+    // The maintenance thread must not wait for a probe, because it is the thread that probes.
     if (health_.is_silent() && maintenance_thread_.load() == std::this_thread::get_id()) {
       lock.unlock();
       if (!probe()) {
@@ -456,7 +467,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
 
 std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return nullptr;
-  // A path that loses only large packets acknowledges pings, and shows as a silent node.
+  // A long silence also fails the path: one that drops only large packets still acknowledges pings,
+  // so it never looks stalled.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
@@ -478,16 +490,19 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   return std::move(connection.link);
 }
 
-// ---- what is owed ------------------------------------------------------------------------------
+// ---- pending releases and client counters ------------------------------------------------------
 
 void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
-  if (incarnation != incarnation_.load()) return;  // The lease has ended with its node.
-  if (tcp_paths() != nullptr) {  // A release without a reply might be lost on a path that fails.
+  // A lease from an earlier session has already ended.
+  if (incarnation != incarnation_.load()) return;
+  // A release without a reply could be lost when a path fails, so the maintenance thread sends it
+  // and waits for the reply.
+  if (tcp_paths() != nullptr) {
     owe_release(lease, incarnation);
     return wake_maintenance();
   }
   if (!silent()) {
-    // A view may end in any Python thread at any time, so this must not wait long.
+    // Any Python thread may release a view at any time, so the timeout is short.
     Exchange exchange(*this,
                       {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
@@ -510,12 +525,13 @@ void NodeSession::queue_counters(wire::ClientCounters client_counters, bool cut_
     wake_maintenance();
 }
 
-// What has left is not sent again, since it would count twice.
+// Counters are never resent after a lost reply, because they could be counted twice.
 void NodeSession::send_counters(const Deadline& wait) {
   pending_counters_.flush([&](wire::ClientCounters& client_counters) {
     client_counters.block_tokens = block_tokens.load();
     Exchange exchange(*this, wait);
-    if (wire_version() < 4) return true;  // An older server has taken the address.
+    // Drop the counters if the session has reconnected to a server that is too old for them.
+    if (wire_version() < 4) return true;
     wire::CountersAdded tallied;
     if (exchange.ok()) exchange.call(client_counters, &tallied, false);
     return exchange.sent();
@@ -535,7 +551,7 @@ bool NodeSession::send_pending_releases(const Deadline& wait) {
   });
 }
 
-// ---- the keeper's round ------------------------------------------------------------------------
+// ---- work of the maintenance thread ------------------------------------------------------------
 
 MaintenanceThread::State NodeSession::upkeep() {
   if (ending_.load()) return MaintenanceThread::State::kIdle;
@@ -546,7 +562,7 @@ MaintenanceThread::State NodeSession::upkeep() {
     paths_.leave_failed();
     paths_.probe_rdma();
     const bool paid = send_pending_releases(default_wait());
-    // A long timeout must not keep this thread from leaving a master that has frozen.
+    // The timeout is capped, so that a frozen master cannot delay this thread's failover for long.
     if (paid)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (paid && populate() && !silent()) return MaintenanceThread::State::kIdle;
@@ -554,8 +570,8 @@ MaintenanceThread::State NodeSession::upkeep() {
   return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
 }
 
-// Unmapping gigabytes takes a second, which no caller should wait for. But it is urgent: if the
-// kernel has killed the node for memory, it gains none until every client has unmapped the pool.
+// Unmaps the pools of dead nodes in the background, since unmapping gigabytes takes a second. The
+// work is urgent: an OOM-killed node's memory is not reclaimed until every client has unmapped it.
 void NodeSession::unmap_retired() {
   std::vector<std::shared_ptr<Mapping>> unused;
   std::unique_lock lock(mutex_);
@@ -577,11 +593,11 @@ bool NodeSession::populate() {
   if (mapped == nullptr || !mapped->needs_populating()) return true;
   wire::UsageIs usage;
   if (ask(wire::Usage{}, &usage, default_wait(), true) != Io::kDone) return false;
-  uint64_t backed = 0;  // The node backs its memory from the front.
+  uint64_t backed = 0;  // The node has allocated this many bytes at the start of its pool.
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  // A large pool takes a minute, and only this thread can probe a node that has become late.
+  // Populating a large pool takes a minute, so stop if this thread is needed to probe the node.
   const auto interrupted = [this] { return ending_.load() || !answers(); };
   return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }

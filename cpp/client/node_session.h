@@ -1,11 +1,15 @@
-// A client's session with one node or master. It joins the handshake (handshake.h), the pooled
-// connections (connection_pool.h), the server's health (health.h), the failover between its paths
-// (path_upkeep.h) and what is still owed to it (pending_releases.h, pending_counters.h).
+// NodeSession is a client's session with one node or master. It combines the handshake
+// (handshake.h), the connection pool (connection_pool.h), the server's health (health.h), path
+// failover (path_upkeep.h), and messages still to be sent (pending_releases.h, pending_counters.h).
 //
-// Life: connect() → any number of Exchanges (exchange.h) → end(). A node that comes back under
-//   another epoch begins a new *incarnation*; leases and grants of an older one are gone.
-// Threads: any; the keeper's threads do the upkeep.
-// Owns: its connections, and the mapping, which leases and views hold too.
+//   1. connect() makes the first handshake.
+//   2. Each call borrows a connection through an Exchange (exchange.h).
+//   3. A lost session reconnects. Unless the node resumes it, a new "incarnation" begins, and all
+//      earlier leases and grants are invalid. That is always so after the node restarts.
+//   4. end() closes the session.
+//
+// Threads: all public methods are thread-safe. The maintenance thread does the background work.
+// Ownership: the session owns its connections, and shares its mapping with leases and views.
 #pragma once
 
 #include <condition_variable>
@@ -24,22 +28,25 @@ namespace kvstore {
 
 class NodeSession {
  public:
-  // Returns null after a failure. Without ClientOptions::wait, only a refusal is one.
+  // Returns null on failure. Without ClientOptions::wait, an unreachable server is not a failure,
+  // and the session connects in the background.
   static std::shared_ptr<NodeSession> connect(const ClientOptions& options,
                                               std::shared_ptr<MaintenanceThread> maintenance,
                                               Failure* failure);
   ~NodeSession() { end(); }
 
   const ClientOptions& options() const { return options_; }
-  std::atomic<bool> hands_over{false};       // Its puts and look-ups tell the node so.
-  void evict_by_lru(uint16_t before_wire) {  // Its puts tell the node so.
+  // If set, puts and lookups report to the node that another client will soon read their blocks.
+  std::atomic<bool> hands_over{false};
+  // Makes puts request LRU eviction from servers older than wire version `before_wire`.
+  void evict_by_lru(uint16_t before_wire) {
     if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
   }
   bool by_lru() const { return wire_version() < lru_before_wire.load(); }
   std::atomic<uint16_t> lru_before_wire{0};
-  std::atomic<uint32_t> block_tokens{0};  // Its matches say that a key stands for so many.
+  std::atomic<uint32_t> block_tokens{0};  // Matches report this number of tokens per key.
 
-  // ---- what the last handshake has shown
+  // ---- results of the last handshake
   uint64_t incarnation() const { return incarnation_.load(); }
   bool handshake_done() const { return incarnation() > 0; }
   bool master() const { return master_.load(); }
@@ -47,58 +54,65 @@ class NodeSession {
   uint64_t epoch() const;
   Address address() const;
   bool shares_memory() const { return shares_memory_.load(); }
-  std::string reason() const;  // why no memory is shared, or the handshake failed; else empty
+  // Explains why memory is not shared or the handshake failed. The text is empty otherwise.
+  std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // These two return null if that incarnation is over, or uses another transport.
+  // The next two methods return null if that incarnation of the session has ended or uses another
+  // transport.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
-  std::shared_ptr<NetworkPaths> tcp_paths() const;  // It is null unless the node has several paths.
+  // Returns null unless there is a choice of TCP paths to the node.
+  std::shared_ptr<NetworkPaths> tcp_paths() const;
   std::vector<PathReport> paths() const;
-  uint32_t version() const { return version_.load(); }  // of the namespace
+  uint32_t version() const { return version_.load(); }  // Returns the namespace version.
   void saw_version(uint32_t version, uint64_t incarnation);
 
   // ---- health
-  bool answers() const;  // as far as is known
+  bool answers() const;  // Returns whether the server is believed to be up; it sends nothing.
   bool late() const;
-  bool silent() const;  // for longer than a match may take
+  // Returns whether the server has been unresponsive for longer than the match timeout.
+  bool silent() const;
   Health::Cause cause() const;
   std::string last_error() const;
-  bool fail_over();  // It leaves this master for the next; false if there is no other.
+  bool fail_over();  // Switches to the next master. Returns false if there is no other.
 
   // ---- calls
-  // Bounds a call that has no deadline of its own.
+  // Returns the deadline for a call that has none of its own.
   Deadline default_wait(Nanos timeout = 0) const {
     return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
   }
-  // Bounds a step of the keeper, which may have to make the first handshake.
+  // Returns the deadline for a maintenance step, which may include the first handshake.
   Deadline maintenance_wait() const {
     return default_wait(std::max(
         options_.timeout, handshake_done() ? timing.session.reconnect : timing.session.connect));
   }
-  // Bounds a release or an abort: a node that is silent already is not waited for again.
+  // Returns the deadline for a release or abort. It is short if the node is already unresponsive.
   Deadline cleanup_wait() const;
-  // Sends one request and reads its reply. With `retry` it is sent again if the connection is lost.
-  // `took` gets the round trip's time, without that of connecting. It is defined in exchange.h.
+  // Sends one request and reads its reply. With `retry`, the request is resent if the connection is
+  // lost. `took` receives the round-trip time, excluding connection setup. exchange.h has the
+  // definition.
   template <class Message, class Answer>
   Io ask(const Message& message, Answer* answer, const Deadline& wait, bool retry,
          uint64_t* incarnation = nullptr, Nanos* took = nullptr);
-  void send_release(uint64_t lease, uint64_t incarnation);  // It stays owed if it cannot be sent.
+  // Releases a lease without waiting for a reply. A release that cannot be sent now is queued.
+  void send_release(uint64_t lease, uint64_t incarnation);
   void owe_release(uint64_t lease, uint64_t incarnation) {
     pending_releases_.add({{}, lease, incarnation});
   }
   void owe_abort(const Id& attempt, uint64_t incarnation);
-  // With `cut_off` the client has just failed to reach a node, which explains what it did not get.
+  // Queues client counters for sending. Set `cut_off` if a node was just unreachable, so that
+  // missing blocks are attributed to that cause.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);
   void send_counters(const Deadline& wait);
 
   void wake_maintenance() { maintenance_->wake(this); }
-  // This mapping and those of later incarnations are pinned for the GPU.
+  // Page-locks the node's mapped pool for the GPU, now and after every reconnection.
   void use_gpu(const Device& device);
   const Device* gpu() const { return gpu_.load(); }
 
-  void leave(bool views_open);  // Gives up every grant and copying lease; views stay.
-  void end();                   // Several threads may call it at once.
+  void leave(bool views_open);  // Gives up all grants and leases except those of views.
+  void end();                   // Closes the session. Several threads may call it at once.
 
  private:
   friend class Exchange;
@@ -129,12 +143,13 @@ class NodeSession {
   bool ensure_session(const Deadline& wait, Io* failed);
   Connection open_connection(const Deadline& wait, Failure* failure, std::optional<size_t> path);
   Connection take(const Deadline& wait, Io* failed, bool check, std::optional<size_t> path);
-  std::unique_ptr<Link> give(Connection connection, bool reusable);  // It returns one that is not.
-  // REQUIRES (these three): mutex_ held.
+  // Puts a reusable connection back into the pool. Any other connection is returned to the caller.
+  std::unique_ptr<Link> give(Connection connection, bool reusable);
+  // REQUIRES (the next three methods): mutex_ is held.
   Link::Wanted data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
-  // The keeper's round, and its steps.
+  // upkeep() is one round of the maintenance thread, and the methods after it are its steps.
   MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();
@@ -146,11 +161,13 @@ class NodeSession {
   std::atomic<bool> ending_{false}, shares_memory_{false}, master_{false};
   std::atomic<uint16_t> wire_version_{0};
   std::atomic<uint64_t> incarnation_{0};
-  std::atomic<uint64_t> pool_bytes_{UINT64_MAX};  // until the handshake
+  // The pool counts as unlimited until the first handshake reports its size.
+  std::atomic<uint64_t> pool_bytes_{UINT64_MAX};
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};
   std::atomic<const Device*> gpu_{nullptr};
-  std::atomic<std::thread::id> maintenance_thread_;  // It runs this session's round now.
+  // The thread with this id is currently running upkeep().
+  std::atomic<std::thread::id> maintenance_thread_;
   Handshaker handshaker_{options_, ending_};
   PathUpkeep paths_{*this};
   PendingReleases pending_releases_;
@@ -158,15 +175,18 @@ class NodeSession {
   std::once_flag ended_;
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::unique_ptr<Link> control_;
-  bool connecting_ = false;  // One thread is in the handshake.
+  // If set, one thread is working on the control connection, and no other may reconnect.
+  bool connecting_ = false;
   Incarnation current_;
   Health health_{options_.address.text(), options_.timeout};
   ConnectionPool pool_;
-  std::vector<std::shared_ptr<Mapping>> retired_;  // of nodes that are dead
+  // These mappings of dead nodes are waiting to be unmapped.
+  std::vector<std::shared_ptr<Mapping>> retired_;
   Nanos retired_at_ = 0;
-  std::condition_variable changed_;  // A connection came back, or a handshake ended.
+  // changed_ is notified when a connection is returned or a handshake ends.
+  std::condition_variable changed_;
 };
 
 }  // namespace kvstore

@@ -1,4 +1,4 @@
-// The options of a client. kvstore/config.py explains them.
+// This file defines the client's options. kvstore/config.py documents them.
 #pragma once
 
 #include <atomic>
@@ -16,37 +16,42 @@ namespace kvstore {
 
 enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
 
-// A namespace whose record has a secret salt. Wire 2 is told its digest and the record without it.
+// SaltedNamespace describes a namespace with a secret salt. From wire version 2 on, the server gets
+// only the digest and a record without the salt.
 struct SaltedNamespace {
   std::string digest;
   std::string public_record;
-  bool may_send_salt = true;  // to a peer that speaks only wire 1
+  bool may_send_salt = true;  // If set, the salt may be sent to a server of wire version 1.
   std::atomic<bool> salt_sent{false};
 };
 
 struct ClientOptions {
   Address address;
-  std::vector<Address> masters;  // all that were given, of which `address` is the first
+  std::vector<Address> masters;  // This list has all given addresses, starting with `address`.
   Token token;
-  std::string record;                       // of the namespace
-  std::shared_ptr<SaltedNamespace> salted;  // It is null without a salt.
+  std::string record;  // The record is the serialised description of the namespace.
+  std::shared_ptr<SaltedNamespace> salted;  // The pointer is null if there is no salt.
   uint64_t part_bytes = 0;
   PathKind path = PathKind::kAuto;
-  unsigned connections = 4;  // for one large batch
+  unsigned connections = 4;  // One large batch uses up to this many connections.
   Nanos timeout = 1'000 * kMillisecond;
-  Nanos locate = 100 * kMillisecond;      // the timeout of a match, which a scheduler waits for
+  // The timeout of a match is short, because a match blocks the scheduler.
+  Nanos locate = 100 * kMillisecond;
   bool wait = true;                       // If false, the node may come up after connect().
-  unsigned replicas = 1;                  // in a cluster: how many nodes each put goes to
-  Placement placement = Placement::kAge;  // in a cluster
-  uint64_t reader = 0;              // in a cluster: the host_id() by which nodes count hot blocks
-  bool member = false;              // The node is one of a cluster's.
-  bool on_this_host = false;        // in a cluster: the node is, so TCP deserves a warning
-  std::vector<Address> paths{};     // in a cluster: the node's addresses, if it has several
-  std::vector<std::string> nics{};  // of this host, to be preferred
-  Fabrics fabrics{};                // of PathKind::kUcx; connect() opens them
-  bool masters_in_order = false;    // Otherwise a random one is tried first.
+  unsigned replicas = 1;                  // In a cluster, each block is put on this many nodes.
+  Placement placement = Placement::kAge;  // In a cluster, this policy chooses a put's nodes.
+  // In a cluster, reads carry this host_id(), which nodes use to detect hot blocks.
+  uint64_t reader = 0;
+  bool member = false;  // If set, the node belongs to a cluster.
+  // If set, the cluster node runs on this host, so falling back to TCP logs a warning.
+  bool on_this_host = false;
+  std::vector<Address> paths{};     // A cluster node with several addresses has them listed here.
+  std::vector<std::string> nics{};  // The client prefers these local NICs.
+  Fabrics fabrics{};                // connect() opens the fabrics if the transport is UCX.
+  bool masters_in_order = false;    // If false, a random master is tried first.
 
-  // Without `wait`, the keeper goes on with a handshake that takes longer than a match.
+  // Without `wait`, connect() waits only for the match timeout, and the maintenance thread keeps
+  // trying.
   Nanos connect_timeout() const {
     return wait ? std::max(timeout, timing.session.connect) : locate;
   }

@@ -1,10 +1,15 @@
-// The shared-memory path: the node's memory is mapped here, and the client copies by itself.
+// The shared-memory data path maps the node's pool, and the client copies the blocks itself.
 //
-// put: reserve → copy with checksum into the granted slots → commit. A granted slot stays out of
-//   use until commit, abort or this process's death.
-// get: lookup → copy and check → release, without waiting for a reply. A lease that was revoked
-//   during the copy shows in the slot's generation.
-// Blocks on a GPU take the same steps, and the GPU copies (gpu_blocks.h).
+// A put reserves slots, copies and checksums the blocks, and commits. The node does not reuse a
+// granted slot until the put commits or aborts, or this process dies.
+//
+// A get can race with the revocation of its lease:
+//   1. The lookup returns a slot and its generation.
+//   2. The client copies and verifies the block. Meanwhile the node may reuse the slot.
+//   3. The client reads the generation again, and discards the bytes if it has changed.
+//   4. The client releases the lease without waiting for a reply.
+//
+// GPU blocks take the same steps, but the GPU does the copying (gpu_blocks.h).
 #include <algorithm>
 
 #include "client/node_client.h"
@@ -16,10 +21,10 @@
 namespace kvstore {
 namespace {
 
-// So few bytes are quicker inside one message than by two round trips.
+// Up to this size, sending the bytes in one message is faster than two round trips.
 constexpr uint64_t kShmInlineBytes = uint64_t{16} << 10;
 
-// The client trusts no extent that lies outside the mapping.
+// Checks that the extents sent by the node are inside the mapping and cover `length` bytes.
 bool is_mapped(const Mapping& mapping, const Extents& extents, uint64_t length) {
   uint64_t bytes = 0;
   for (const Extent& extent : extents) {
@@ -52,7 +57,8 @@ class ShmPath final : public DataPath {
                const CallLimits& limits) override {
     if (grants.num_granted() == 0) return Status::kOk;
     const auto mapping = session_.mapping(grants.incarnation);
-    if (mapping == nullptr) return Status::kUnavailable;  // The node that granted them is gone.
+    // Without a mapping, the node that granted the slots is gone.
+    if (mapping == nullptr) return Status::kUnavailable;
     uint8_t* const memory = use(*mapping);
     for (size_t i = 0; i < grants.items.size(); ++i) {
       const auto& item = grants.items[i];
@@ -79,7 +85,8 @@ class ShmPath final : public DataPath {
             ? read_to_gpu(slots, client_.copier(), leases, first, blocks, range, limits)
             : read_blocks(memory, client_.copier(), leases, first, blocks, range, limits);
     for (size_t i = 0; i < blocks.size() && !outcome.too_small; ++i) {
-      if (reused(leases, leases.items[first + i])) {  // The bytes may be another block's.
+      // The slot was reused, so the copied bytes may belong to another block.
+      if (reused(leases, leases.items[first + i])) {
         wipe(blocks[i]);
         outcome.fail(i, Status::kUnavailable);
         outcome.revoked = true;
@@ -107,7 +114,8 @@ class ShmPath final : public DataPath {
 
  private:
   uint8_t* use(Mapping& mapping) {
-    if (mapping.begin_use()) session_.wake_maintenance();  // It fills the page tables.
+    // On first use, the maintenance thread starts filling the page tables.
+    if (mapping.begin_use()) session_.wake_maintenance();
     return mapping.memory();
   }
 };

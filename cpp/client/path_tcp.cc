@@ -1,9 +1,12 @@
-// The TCP path: bytes go through sockets, straight between the node's slots and the caller's memory.
+// The TCP data path sends bytes directly between the node's slots and the caller's memory.
 //
-// put: a large put goes in chunks. A chunk is reserve → the granted blocks, with the commit right
-//   behind them. In a cluster a small chunk's blocks do not wait for the grant.
-// get: one request and its reply. A large batch is spread over several connections, and over
-//   the node's rails if it has several.
+// A put is split into chunks, each of which takes these steps:
+//   1. The client reserves slots.
+//   2. It sends the granted blocks. In a cluster, a small chunk does not wait for the grant.
+//   3. It sends the commit right after the blocks.
+//
+// A get is one request and its reply. A large batch is spread over several connections, and over
+// the node's network paths if it has several.
 #include <algorithm>
 #include <memory>
 #include <numeric>
@@ -18,21 +21,26 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kSliceBytes = uint64_t{1} << 20;          // One system call moves this much.
-constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;  // Less is not worth another one.
-constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;      // the same for another rail
+constexpr uint64_t kSliceBytes = uint64_t{1} << 20;  // One system call moves this much.
+// A transfer is split over several connections only if each gets at least this many bytes.
+constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
+// A transfer is split over several paths only if each gets at least this many bytes.
+constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
-constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;  // Less is not worth one more message.
-constexpr size_t kUnaskedBlocksMax = 512;                   // Their grant fits the socket's buffer.
-// Requests that are sent ahead must fit the socket's buffer, or both sides would block in sending.
+// A zero-copy reply needs an extra confirmation message, which pays off only from this size on.
+constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
+// At most this many blocks are sent ahead of their grant, so that the unread Granted reply fits
+// into the socket's buffer.
+constexpr size_t kUnaskedBlocksMax = 512;
+// Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
 
-// One payload: the bytes of some blocks in order. It is handed out in slices, and checksummed part
-// by part while a slice is in the cache.
+// Payload walks through the bytes of several blocks in slices, so that each slice can be
+// checksummed while it is in the CPU cache.
 class Payload {
  public:
-  // Bytes [first, end) of a block, of which byte `first` is at `offset` in the memory.
+  // A Block selects bytes [first, end) of a stored block. They start at `offset` in `memory`.
   struct Block {
     const BlockMemory* memory;
     uint64_t first;
@@ -43,7 +51,7 @@ class Payload {
   Payload(Flow flow, std::vector<Block> blocks) : flow_(flow), blocks_(std::move(blocks)) {}
 
   bool finished() const { return at_ == blocks_.size(); }
-  size_t block() const { return at_; }  // The blocks before this one are complete.
+  size_t block() const { return at_; }  // Returns the index of the first incomplete block.
   // Returns the pieces of the next slice, as a span into this object.
   std::span<iovec> next() {
     slice_.clear();
@@ -86,10 +94,11 @@ class Payload {
     uint64_t part;
     bool ends_part;
   };
-  struct alignas(64) Bounce {  // See kernel_copies_slowly_to.
+  // The alignment avoids a slow kernel copy on AMD CPUs (see kernel_copies_slowly_to).
+  struct alignas(64) Bounce {
     uint8_t bytes[kSliceBytes];
   };
-  // These bytes arrive in the bounce buffer and are scattered from there.
+  // Gathered describes bytes that arrive in the bounce buffer and must be scattered to the caller.
   struct Gathered {
     MemoryCursor theirs;
     std::span<const uint8_t> ours;
@@ -124,15 +133,17 @@ class Payload {
   size_t at_ = 0;
   std::optional<MemoryCursor> cursor_;
   uint64_t position_ = 0;
-  std::vector<iovec> pieces_, given_;  // The socket calls consume `given_`.
+  // given_ is a copy of pieces_, because the socket calls modify the iovecs that they get.
+  std::vector<iovec> pieces_, given_;
   std::vector<Piece> slice_;
   std::vector<Gathered> gathered_;
   std::unique_ptr<Bounce> bounce_;
   uint32_t crc_ = 0;
 };
 
-// Whether the node should send from its pool's pages. If it runs on this kernel, as in another
-// container, those pages are what the kernel copies to the targets.
+// Returns whether the node should send zero-copy. If it runs on the same kernel, as in another
+// container, the kernel then copies straight from the pool's pages, which is slow for some target
+// alignments.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
@@ -261,8 +272,8 @@ class TcpPath final : public DataPath {
                          });
   }
 
-  // A cluster's client has heard from the master that these blocks are new, so it seldom sends them
-  // in vain. The grant arrives while they leave, and nothing is committed without it.
+  // The master has reported these blocks as new, so sending them before the grant is rarely wasted.
+  // The grant arrives during the send, and nothing is committed without it.
   std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
                                         const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
@@ -286,7 +297,7 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // It waits for room before it commits, or its later blocks would evict its earlier ones.
+      // Wait for space before committing, or the put's later blocks would evict its earlier ones.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -300,7 +311,7 @@ class TcpPath final : public DataPath {
     return end_put(exchange, *grants, true, std::move(done), limits);
   }
 
-  // On a single connection the commit follows the bytes without waiting for their reply.
+  // On a single connection, the commit is sent right after the blocks, which saves a round trip.
   PutOutcome write_and_commit(RemoteGrants& grants, const Memories& blocks,
                               const CallLimits& limits) override {
     const std::vector<uint32_t> items = granted_items(grants);
@@ -328,7 +339,8 @@ class TcpPath final : public DataPath {
     std::atomic<Io> failed{Io::kDone};
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
-    CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
+    // A save must not pause while it occupies the copy threads, because loads need them too.
+    CallLimits own = limits;
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
     if (spread.workers > 1) own.yield_until = 0;
     run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
@@ -343,7 +355,7 @@ class TcpPath final : public DataPath {
       if (!exchange.ok()) failed.store(exchange.finish());
     });
     if (failed.load() == Io::kDone) return Status::kOk;
-    // Nobody knows what has arrived, so nothing counts as written.
+    // After a failure it is unknown which bytes arrived, so none count as written.
     for (const uint32_t item : items) std::ranges::fill(grants.items[item].parts, std::nullopt);
     return status_of(failed.load());
   }
@@ -365,7 +377,8 @@ class TcpPath final : public DataPath {
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
-      Io io = Io::kDone;  // A complaint names a lease, and a Get leaves none.
+      // Reporting a corrupt block requires a lease, and a Get holds none, so take one.
+      Io io = Io::kDone;
       const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
       if (leases->id == 0) continue;
       client_.complain(*leases, 0);
@@ -392,13 +405,13 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  // A Read names the same range of all blocks, so they need the same number of strides.
+  // One Read requests the same range of every block, so strided reads need blocks of equal length.
   bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
     return common_length(leases) >= range.stride;
   }
 
  private:
-  // Sends the commit behind a Write of so many bytes, and reads both replies.
+  // Sends the commit right after a Write of `bytes` bytes, and then reads both replies.
   static void commit_behind(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
                             const CallLimits& limits, wire::PutDone* done) {
     wire::Written written;
@@ -413,7 +426,10 @@ class TcpPath final : public DataPath {
   PutOutcome end_put(Exchange& exchange, RemoteGrants& grants, bool committing, wire::PutDone done,
                      const CallLimits& limits) {
     const Io io = exchange.finish();
-    if (io == Io::kTimedOut && committing) {  // An abort that overtakes the commit settles it.
+    // The commit timed out, so an abort on another connection tries to decide the outcome:
+    //   1. If the node still knows the put, the abort came first, and nothing was stored.
+    //   2. Otherwise the commit may have succeeded, and the outcome stays unknown.
+    if (io == Io::kTimedOut && committing) {
       const Deadline brief{monotonic_now() + timing.call.late_commit, limits.cancelled};
       wire::Commit abort;
       abort.attempt = grants.id;
@@ -422,7 +438,7 @@ class TcpPath final : public DataPath {
     return client_.finish_put(grants, committing ? grants.items.size() : 0, io, std::move(done));
   }
 
-  // Returns zero unless all leased blocks have one length.
+  // Returns the length that all leased blocks share, or zero if their lengths differ.
   static uint64_t common_length(const RemoteLeases& leases) {
     uint64_t length = 0;
     for (const auto& item : leases.items) {
@@ -432,15 +448,16 @@ class TcpPath final : public DataPath {
     return length;
   }
 
-  // A chunk takes an eighth of the time that is left, at the rate of the last puts.
+  // Sizes a chunk to take an eighth of the remaining time at the last measured rate.
   uint64_t chunk_bytes(const CallLimits& limits) const {
     const double bytes =
         static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();
     return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
   }
 
-  // Blocks that the node holds take no time, so any number of them fit into one chunk. Without a
-  // reply the chunks stay small, and the next one reports the failure.
+  // Zeroes `to_send` for blocks that the node already holds, so that any number of them fit into
+  // one chunk. If the request fails, the sizes stay unchanged, and the next chunk reports the
+  // failure.
   void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
                  const CallLimits& limits) {
     wire::Held answer;
@@ -451,13 +468,14 @@ class TcpPath final : public DataPath {
     }
   }
 
-  // How a transfer is spread over connections.
+  // A Spread describes how a transfer is divided among connections.
   struct Spread {
     Flow flow;
     uint64_t bytes;
     size_t items, workers = 1;
-    std::shared_ptr<NetworkPaths> paths{};  // It is null unless the transfer takes several.
-    std::vector<size_t> ways{};             // each worker's rail
+    // `paths` is null unless the transfer uses several network paths.
+    std::shared_ptr<NetworkPaths> paths{};
+    std::vector<size_t> ways{};  // Each worker uses the path at its index.
   };
   Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
@@ -476,7 +494,7 @@ class TcpPath final : public DataPath {
     return spread;
   }
 
-  // Calls work(first, count, rail) for each slice of the items, in parallel.
+  // Calls work(first, count, path) for each slice of the items, in parallel.
   void run(const Spread& spread,
            const std::function<void(size_t, size_t, std::optional<size_t>)>& work) {
     const size_t items = spread.items, shares = spread.workers;
@@ -493,8 +511,8 @@ class TcpPath final : public DataPath {
     });
   }
 
-  // Fills the blocks by one request for each of the `ranges`; the requests are pipelined.
-  // request(first, room, range) makes the one for the blocks from `first` on.
+  // Fills the blocks with one pipelined request per range. request(first, room, range) builds the
+  // message for the blocks from `first` on, whose destination sizes are in `room`.
   template <class MakeRequest>
   GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
                    const CallLimits& limits, MakeRequest&& request) {
@@ -506,13 +524,15 @@ class TcpPath final : public DataPath {
     run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto own = std::span(blocks).subspan(first, count);
       GetOutcome part;
-      Deadline wait = copy_wait;  // The reply's time starts here: the share may have had to wait.
+      // The reply timeout starts only now, because this slice may have waited for a thread.
+      Deadline wait = copy_wait;
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
       Exchange exchange(session_, wait, true, path);
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
-        for (size_t i = 0; i < part.bytes.size(); ++i) {  // It may be gone at the next try.
+        // Erase what a failed try has written, since the retry may no longer find the block.
+        for (size_t i = 0; i < part.bytes.size(); ++i) {
           if (part.bytes[i] > 0) zero(own[i]);
         }
         part = GetOutcome::all(count, Status::kOk);
@@ -528,7 +548,8 @@ class TcpPath final : public DataPath {
       } while (exchange.fail_over());
       exchange.moved(Flow::kIn, std::reduce(part.bytes.begin(), part.bytes.end()));
       exchange.finish();
-      for (size_t i = 0; i < count; ++i) {  // A block that is not whole is not handed out.
+      // Zero every failed block, so that the caller never sees partial or corrupt bytes.
+      for (size_t i = 0; i < count; ++i) {
         if (part.statuses[i] != Status::kOk && std::exchange(part.bytes[i], 0) > 0) zero(own[i]);
       }
       const std::lock_guard lock(merging);
@@ -537,7 +558,7 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  std::atomic<double> put_rate_{0};  // in bytes a nanosecond; it is zero until it is known
+  std::atomic<double> put_rate_{0};  // The rate is in bytes per nanosecond, or zero if unknown.
 };
 
 }  // namespace

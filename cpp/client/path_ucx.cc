@@ -1,14 +1,21 @@
-// The UCX path: whoever receives bytes reads them from the other side's registered memory.
+// In the UCX data path, the receiver always reads the bytes from the sender's registered memory.
 //
-// put: reserve → copy with checksum into a staging buffer → the node reads that into the granted
-//   slots and checks → commit.
-// get: lookup → read the slots into a staging buffer → copy and check → release. A slot that was
-//   reused meanwhile has other bytes, which the checksums show.
-// Several rounds are under way at once, so that one is read while another is copied. For blocks on a
-// GPU the buffer is pinned, and the GPU copies while the CPU only checks. With GPUDirect the buffer is
-// on the GPU: the client never sees those bytes, so the node takes and checks the checksums, and only
-// the NICs' own guard the transit.
-// Rounds are dealt to the window's rails. One whose rail fails goes again on another, and then over TCP.
+// A put takes these steps:
+//   1. The client reserves slots, and copies and checksums the blocks into a staging buffer.
+//   2. The node reads the buffer into the slots and verifies the bytes.
+//   3. The client commits.
+// A get takes these steps:
+//   1. The client leases the blocks, and reads their slots into a staging buffer.
+//   2. It copies and verifies the bytes. The checksums reveal a slot that was reused meanwhile.
+//   3. It releases the lease.
+//
+// One buffer's worth of bytes is a "round". Several rounds run at once, so that reads overlap with
+// copies. Rounds are spread over the RDMA paths. A round whose path fails is retried on another
+// path, and finally over TCP.
+//
+// For GPU blocks the buffer is page-locked, and the GPU copies while the CPU only checksums. With
+// GPUDirect the buffer is on the GPU, where the client's CPU cannot see it. The node then computes
+// and verifies the checksums, and only the NICs' own checks protect the bytes in transit.
 #include <algorithm>
 #include <atomic>
 #include <numeric>
@@ -22,18 +29,20 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;  // Less is not worth another rail.
+// When a transfer is spread over several paths, the target size of a round is at least this.
+constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// What passes through the staging buffer at once: the range of items [first, end), or some whole
-// parts of one item that is longer than the buffer.
+// A Round is one fill of the staging buffer. It holds `range` of items [first, end), or some whole
+// parts of a single item that is larger than the buffer.
 struct Round {
   size_t first, end;
   ByteRange range;
-  uint64_t offset;  // in the caller's memory
+  uint64_t offset;  // The round starts at this offset in the caller's memory for the block.
   uint64_t bytes;
 };
 
-// `sizes` has the size of each item's range, or zero for an item that does not move.
+// Splits a transfer into rounds. `sizes` has the size of each item's range, or zero to skip the
+// item.
 template <class PartBytes>
 std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range, size_t paths,
                                PartBytes&& part_bytes_of) {
@@ -68,7 +77,7 @@ Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
 uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
                    std::vector<RemoteMemory::Piece>* pieces) {
   const uint64_t end = range.end(block.length);
-  uint64_t start = 0;  // of the extent, in the block
+  uint64_t start = 0;  // The current extent starts at this offset in the block.
   for (const Extent& extent : block.extents) {
     const uint64_t from = std::max(range.first, start);
     const uint64_t to = std::min(end, start + extent.bytes);
@@ -79,7 +88,7 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// Notes the checksums that the node has taken of the range of the granted items, in their order.
+// Stores the checksums that the node has computed for `range` of the granted items, in item order.
 void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
                     GrantBatch* grants) {
   auto next = checksums.begin();
@@ -92,14 +101,16 @@ void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64
   }
 }
 
-// How the rounds of one call travel. After two rails have failed, the rest of its time goes to TCP.
-// Threads: any.
+// Routing chooses the RDMA path for each round of one call. After two path failures, the rest of
+// the call uses TCP.
+// Threads: run() is thread-safe.
 class Routing {
  public:
   Routing(NodeSession& session, RemoteMemory& to, Flow flow)
       : remote_memory(to), session_(session), flow_(flow) {}
 
-  // Calls move(rail, wait, &on_gpu) until it has not failed by its rail; TCP has no rail.
+  // Calls move(path, wait, &on_gpu), and retries on another path if the path fails. The last resort
+  // is TCP, for which `path` is nullopt.
   template <class Move>
   Io run(uint64_t bytes, const Deadline& wait, Move&& move) {
     while (const auto path =
@@ -146,7 +157,8 @@ class UcxPath final : public DataPath {
                          : lanes + remote_memory->gpus();
   }
 
-  // Only the CPU picks a reader's share of the heads out of whole blocks.
+  // Strided reads are staged, because on this path only the CPU can extract a rank's attention
+  // heads from whole blocks.
   bool takes_gpu(const Device& device, ByteRange range) override {
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
@@ -165,15 +177,16 @@ class UcxPath final : public DataPath {
   Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override {
     const auto remote_memory = session_.remote_memory(grants.incarnation);
-    if (remote_memory == nullptr)
-      return Status::kUnavailable;  // The node that granted them is gone.
+    // The node that granted the slots is gone.
+    if (remote_memory == nullptr) return Status::kUnavailable;
     const size_t paths = remote_memory->paths().for_slices(Flow::kOut).size();
     if (paths == 0 && gpu_of(blocks) == nullptr) return tcp_->write(grants, blocks, range, limits);
     Routing routing(session_, *remote_memory, Flow::kOut);
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    CallLimits own = limits;  // Loads need the copy threads too, so a save must not pause on them.
+    // A save must not pause while it occupies the copy threads, because loads need them too.
+    CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
     overlap(plan_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }), blocks,
@@ -224,8 +237,8 @@ class UcxPath final : public DataPath {
   }
 
  private:
-  // Calls `work` on the copy threads with each run of rounds that has the same items. A save
-  // pauses for loads between them, and leaves the threads free meanwhile.
+  // Calls `work` on the copy threads, once for each group of rounds that cover the same items.
+  // Between groups, a save pauses for pending loads and frees the threads.
   void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
                const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
@@ -262,8 +275,8 @@ class UcxPath final : public DataPath {
     return status != Status::kOk ? status : status_of(io);
   }
 
-  // `moved` is set if the node has answered, and says how its read has ended. The node has ended a
-  // read that failed, so the round may go again.
+  // Stages one round and has the node read it. If the node answers, `moved` receives the result of
+  // its read. A failed read is no longer in flight then, so the round can safely be retried.
   Status write_from(const UcxBuffers::Buffer& buffer, RemoteMemory& remote_memory,
                     std::optional<size_t> path, GrantBatch& grants, const Round& round,
                     const Memories& blocks, const CallLimits& limits, Io* moved) {
@@ -274,7 +287,8 @@ class UcxPath final : public DataPath {
     message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
     message.key = buffer.key;
     uint64_t at = 0;
-    GrantBatch staged;  // It has the same items, with slots in the buffer.
+    // `staged` mirrors the round's items, with the staging buffer as their slots.
+    GrantBatch staged;
     staged.items = slice(grants.items, round.first, round.end);
     staged.statuses = slice(grants.statuses, round.first, round.end);
     for (size_t i = round.first; i < round.end; ++i) {
@@ -298,12 +312,13 @@ class UcxPath final : public DataPath {
     if (path) {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
-      // Without a reply the node may still read the buffer when another put has it. That is
-      // harmless, because these items are then never committed.
+      // If no reply arrives, the node may still read the buffer after another put has reused it.
+      // That is harmless, because these items are then never committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // The message's link is often the NIC's. After a failover the node has ended the read.
+      // The TCP connection often shares a link with the RDMA NIC. A failover makes the node cancel
+      // its read, so treat the read as failed.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
@@ -328,7 +343,8 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // The node sends what a read would bring. Anything else means that the lease has ended.
+  // Receives one round over TCP instead of RDMA. A payload of the wrong size means that the lease
+  // has ended.
   Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Deadline& wait) {
     wire::Blocks answer;
     Exchange exchange(session_, wait);
@@ -342,13 +358,15 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Returns whether the bytes went to the GPU without the client's check.
+  // Reads one round. Returns true if it used GPUDirect, in which case the bytes are still
+  // unverified.
   bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
                   const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
                   GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
-    LeaseBatch staged;  // It has the same items, with slots in the buffer.
+    // `staged` mirrors the round's items, with the staging buffer as their slots.
+    LeaseBatch staged;
     const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
       buffer = buffers_.take(routing.remote_memory, path, round.bytes, gpu, wait);
@@ -385,13 +403,14 @@ class UcxPath final : public DataPath {
     for (size_t i = round.first; i < round.end; ++i) {
       if (!leases.items[first + i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
-      if (round.offset > 0) wipe(blocks[i]);  // Earlier rounds have filled some of it.
+      if (round.offset > 0) wipe(blocks[i]);  // Earlier rounds have filled part of the block.
     }
     return buffer.slots.on_gpu;
   }
 
-  // The node checks those of a round's blocks that seem corrupt, and with `unseen` all that came:
-  // they may be damaged, or their lease may have been revoked. Returns false if it has been.
+  // Asks the node to verify the blocks that failed their checksums here, which may be corrupt or
+  // may have lost their lease. With `unseen` (GPUDirect), it verifies all received blocks. Returns
+  // false if the lease was revoked.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
     const auto unsure = [&](Status status) {

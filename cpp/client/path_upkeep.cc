@@ -12,7 +12,8 @@ Nanos stall_within(const Deadline& wait) {
                     timing.network.stall_max);
 }
 
-// The node takes a path for sound once it hears its number, so a probe comes before that.
+// Opens a connection on one path. Any probe runs before take_path(), because that call makes the
+// node consider the path healthy.
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
   paths.aim(path, &wanted);
@@ -30,7 +31,7 @@ std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wante
   return link;
 }
 
-// All nodes of a cluster are likely to be alike, so a process says each thing once.
+// Each warning is logged once per process, since it probably applies to every node of the cluster.
 void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
                   bool has_choice) {
   static std::atomic_flag said_shared, said_unused;
@@ -68,7 +69,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // The node has restarted or ended the session, which a dead control connection does not show.
+    // This refusal means that the node has restarted or ended the session. A control connection on
+    // a dead path would not notice, so drop it here.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
@@ -94,7 +96,9 @@ void PathUpkeep::leave_failed() {
   lock.unlock();
   if (moves) move_control();
   wire::Severed severed;
-  for (const auto& link : stranded) {  // Those that are left end by TCP's keepalive.
+  // Ask the node to close the connections on failed paths. If that fails, TCP keepalive closes
+  // them.
+  for (const auto& link : stranded) {
     if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
       return;
   }
@@ -102,8 +106,10 @@ void PathUpkeep::leave_failed() {
     Exchange(session_, session_.default_wait()).send(wire::Ping{paths->number(path), true});
 }
 
-// The node ends a session with its control connection, so that must leave a failed path. A
-// connection that has claimed its place without an answer stays open until another has it.
+// Moves the control connection off a failed path, since the node ends the session if it closes.
+//   1. A connection on a working path sends Sever, naming the old control connection.
+//   2. The node closes the old one, and makes the sender the control connection.
+//   3. Without a reply, the sender stays open in claimants_ until a later attempt succeeds.
 void PathUpkeep::move_control() {
   Io failed = Io::kDone;
   NodeSession::Connection next = session_.take(session_.default_wait(), &failed, true, {});
@@ -117,7 +123,8 @@ void PathUpkeep::move_control() {
   }
   std::vector<wire::Sever> messages{control->severing()};
   for (const auto& link : claimants_) messages.push_back(link->severing());
-  session_.connecting_ = true;  // Nobody takes the old one's end for the session's.
+  // Keep other threads from reconnecting when the node closes the old control connection.
+  session_.connecting_ = true;
   lock.unlock();
   const bool moved = std::ranges::all_of(messages, [&](const wire::Sever& message) {
     wire::Severed severed;

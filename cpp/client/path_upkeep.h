@@ -1,6 +1,6 @@
-// The background work on a session's paths (network_paths.h, remote_memory.h): it probes those that rest, and moves
-// the session off those that have failed.
-// Threads: the keeper's, one round at a time. It takes the session's mutex.
+// PathUpkeep does the background work on a session's network paths (network_paths.h,
+// remote_memory.h). It probes paths that are down, and moves the session off failed ones.
+// Threads: it runs on the maintenance thread, one round at a time, and locks the session's mutex.
 #pragma once
 
 #include "client/connection_pool.h"
@@ -10,7 +10,8 @@ namespace kvstore {
 class NodeSession;
 
 class RemoteMemory;
-// Says if paths share a NIC, or if the user `has_choice` of NICs and none of those is in use.
+// Warns if several paths share a NIC, or if the user has listed NICs (`has_choice`) and none is in
+// use.
 void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
                   bool has_choice);
 
@@ -18,7 +19,9 @@ class PathUpkeep {
  public:
   explicit PathUpkeep(NodeSession& session) : session_(session) {}
 
-  void probe();  // It runs before the probe of a silent node, whose last path may have failed.
+  // Probes the TCP paths. Call it before probing an unresponsive node, whose path may be what
+  // failed.
+  void probe();
   void leave_failed();
   void probe_rdma();
   void forget_session() { claimants_.clear(); }  // REQUIRES: the session's mutex is held.
@@ -27,11 +30,13 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // The node may have made one of these the control connection. The session's mutex guards them.
+  // These connections asked to become the control connection and got no reply. They stay open in
+  // case the node accepted one. The session's mutex guards them.
   ConnectionPool::Links claimants_;
 };
 
-// A path has stalled if nothing was acknowledged for an eighth of the call's time, within bounds.
+// Returns how long a path may go without acknowledgements before it counts as stalled: an eighth of
+// the call's remaining time, within fixed bounds.
 Nanos stall_within(const Deadline& wait);
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes = false);

@@ -1,5 +1,6 @@
-// The counts that a client has not yet sent to its node or master. No caller waits for them to go.
-// Threads: any. It reads no clock: `now` is an argument.
+// PendingCounters collects client counters until they are sent to the node or master in the
+// background.
+// Threads: all methods are thread-safe. The class reads no clock; callers pass `now`.
 #pragma once
 
 #include <functional>
@@ -12,8 +13,9 @@ namespace kvstore {
 
 class PendingCounters {
  public:
-  // Returns whether to wake the keeper. Otherwise its next round sends them, so that many small
-  // calls share a message. A prompt does not wait. A tally that finds no room is dropped whole.
+  // Queues the counters, or drops them if the queue is full. Returns whether to wake the
+  // maintenance thread. Small updates wait for its next round so that they share a message, but
+  // prompt records are sent at once.
   bool add(wire::ClientCounters client_counters, Nanos now) {
     const std::lock_guard lock(mutex_);
     const size_t keys = client_counters.num_keys();
@@ -29,8 +31,8 @@ class PendingCounters {
     quiet_until_ = now + timing.session.maintenance_busy;
     return true;
   }
-  // Calls `send` if anything waits, after a send that is under way has ended. They wait on if it
-  // returns false, which says that they have not left.
+  // Passes any queued counters to `send`, after waiting for a concurrent flush. If `send` returns
+  // false, nothing was sent, and the counters are queued again.
   void flush(const std::function<bool(wire::ClientCounters&)>& send) {
     const std::lock_guard sending(sending_);
     std::unique_lock lock(mutex_);
@@ -43,9 +45,9 @@ class PendingCounters {
 
  private:
   static constexpr size_t kBatchKeys = 4096;
-  std::mutex sending_;  // It is taken before mutex_.
+  std::mutex sending_;  // Lock sending_ before mutex_.
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   wire::ClientCounters waiting_;
   size_t num_keys_ = 0;
   Nanos quiet_until_ = 0;

@@ -1,4 +1,5 @@
-// The releases and aborts that a client still owes a node. Threads: any, but one at a time in pay().
+// PendingReleases queues the lease releases and put aborts that a client has yet to send to a node.
+// Threads: all methods are thread-safe, but only one thread may be in pay() at a time.
 #pragma once
 
 #include <functional>
@@ -12,19 +13,20 @@ namespace kvstore {
 class PendingReleases {
  public:
   struct PendingRelease {
-    Id attempt;          // to abort
-    uint64_t lease = 0;  // to release, if not zero
+    Id attempt;          // If `lease` is zero, the put with this attempt id is aborted.
+    uint64_t lease = 0;  // If not zero, this lease is released.
     uint64_t incarnation = 0;
   };
   void add(const PendingRelease& pending_release) {
     const std::lock_guard lock(mutex_);
     pending_releases_.push_back(pending_release);
   }
-  // Calls `send` for each until that fails. Returns whether none is left.
+  // Calls `send` for each entry until a call fails. Returns whether the queue is now empty.
   bool pay(const std::function<bool(const PendingRelease&)>& send) {
     std::unique_lock lock(mutex_);
     while (!pending_releases_.empty()) {
-      const auto last = std::ssize(pending_releases_) - 1;  // Other threads only append.
+      // The index stays valid without the lock, because other threads only append.
+      const auto last = std::ssize(pending_releases_) - 1;
       const PendingRelease pending_release = pending_releases_.back();
       lock.unlock();
       if (!send(pending_release)) return false;
@@ -33,8 +35,8 @@ class PendingReleases {
     }
     return true;
   }
-  // Writes the releases into the socket without waiting; a frozen node reads them later. Otherwise
-  // it would keep the views of a closed store as long as the process lives.
+  // Writes the releases to the socket without waiting, so that a frozen node reads them later.
+  // Otherwise the node would hold a closed store's views until this process exits.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :
@@ -51,9 +53,10 @@ class PendingReleases {
   }
 
  private:
-  static constexpr size_t kUnreadMax = 64;  // So many releases fit into a socket that nobody reads.
+  // This many releases fit into the socket's buffer even if the node is not reading.
+  static constexpr size_t kUnreadMax = 64;
   mutable std::mutex mutex_;
-  std::vector<PendingRelease> pending_releases_;  // guarded by mutex_
+  std::vector<PendingRelease> pending_releases_;  // mutex_ guards the queue.
 };
 
 }  // namespace kvstore

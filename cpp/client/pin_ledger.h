@@ -1,6 +1,7 @@
-// A client's record of its own pins, which decides where an unpin goes: to the places that took the
-// newest pin on the key. Only a key without such a pin loses its kept pin. session_pins.h does the I/O.
-// Threads: one at a time. No clock in here: `now` is an argument.
+// PinLedger records a client's own pins, so that an unpin goes to the nodes that took the key's
+// newest pin. An unpin releases a persistent pin only if the key has no entry here. session_pins.h
+// does the I/O.
+// Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
 #pragma once
 
 #include <map>
@@ -11,16 +12,16 @@
 
 namespace kvstore {
 
-// A Place is one incarnation of a session with a node, and has an order.
+// A Place identifies the node session that holds a pin. The type must support operator<.
 template <class Place>
 class PinLedger {
  public:
   struct Pinned {
     Place place;
-    std::vector<bool> done;  // one for each key
+    std::vector<bool> done;  // done[i] says whether the node has pinned key i.
   };
-  // Notes one pin on each key, which these nodes have taken. A pin with a time limit replaces the
-  // key's earlier one of that kind. A soft pin is never unpinned, and so is not noted.
+  // Records one pin on each key, held by the given nodes. A time-limited pin replaces the key's
+  // previous time-limited pin. Soft pins are never unpinned, so they are not recorded.
   void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit, Nanos now) {
     if (limit.soft) return;
     if (limit.ttl > 0 && pins_.size() >= sweep_at_) sweep(now);
@@ -40,8 +41,9 @@ class PinLedger {
   }
 
   struct Unpins {
-    std::map<Place, std::vector<size_t>> items;  // These are indices of the keys.
-    std::vector<BlockKey> others;                // This client has no pin on these keys.
+    // Each session maps to the indices of the keys to unpin there.
+    std::map<Place, std::vector<size_t>> items;
+    std::vector<BlockKey> others;  // This client has no pin on these keys.
   };
   Unpins take(KeySpan keys) {
     Unpins unpins;
@@ -64,17 +66,19 @@ class PinLedger {
 
  private:
   struct Pin {
-    std::set<Place> places;  // one for each replica
+    std::set<Place> places;  // A pin has one place for each replica of its block.
     Nanos expires = kNever;
   };
-  // An expired pin still takes its unpin, until there are too many that no unpin has come for.
+  // Expired pins stay in the ledger so that a late unpin still pairs with them. They are swept only
+  // when the ledger has at least this many keys.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });
     sweep_at_ = std::max(kSweepMin, 2 * pins_.size());
   }
 
-  // A key's pin with a time limit comes first, since a node ends it last.
+  // Each key has a stack of pins. A time-limited pin is at the bottom, since a node releases it
+  // last.
   std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;
   size_t sweep_at_ = kSweepMin;
 };

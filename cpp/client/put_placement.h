@@ -1,10 +1,12 @@
-// Where a put's new blocks go, and in which order nodes are tried. It is a step machine:
+// PutPlacement is the state machine that chooses the nodes for a put's new blocks.
 //
-//   next() names a node and items → the caller puts them there → on_result() → next() ...
+//   1. next() returns a node and the items to put there.
+//   2. The caller sends the put, and passes the statuses to on_result().
+//   3. Failed items move on to the next node, until every item has one copy.
+//   4. The steps repeat for each further replica. Nodes that had no free space, or took only some
+//      of the items, are tried again then.
 //
-// What fails at one node fails over to the next, until each item has one copy. That is repeated for
-// each replica. A node that had no room at once, or has only a part, is tried again for the next one.
-// Threads: one. No clock or socket in here.
+// Threads: an object belongs to one thread. It does no I/O and reads no clock.
 #pragma once
 
 #include <deque>
@@ -20,20 +22,20 @@ inline bool is_held(Status status) { return status == Status::kOk || status == S
 
 class PutPlacement {
  public:
-  // Nodes are numbered in the order of placement (values/placement.h). `items` ascend.
+  // Nodes are numbered in order of preference (values/placement.h). `items` must be sorted.
   PutPlacement(size_t num_nodes, std::vector<size_t> items, unsigned replicas, bool chain);
 
   struct Step {
     size_t node = 0;
-    std::vector<size_t> items;  // Those of a chain are consecutive.
+    std::vector<size_t> items;  // For a chain, the items are consecutive.
     bool is_first_copy = false;
-    bool has_others = false;  // There are nodes to fail over to.
-    bool waits = false;       // for room
+    bool has_others = false;  // If set, there are other nodes to fail over to.
+    bool waits = false;       // If set, the put should wait for space on this node.
   };
   std::optional<Step> next();
-  // It takes the statuses of the step's leading items; the others were not tried.
+  // Records the statuses of the step's leading items. Items without a status were not tried.
   void on_result(const Step& step, std::span<const Status> statuses);
-  unsigned replicas() const { return replicas_; }  // that every item has
+  unsigned replicas() const { return replicas_; }  // Returns how many copies every item has so far.
 
  private:
   struct Visit {
@@ -46,11 +48,12 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  std::vector<size_t> answered_;         // the nodes that may take more
-  std::vector<std::vector<bool>> held_;  // by node and item; it is empty for a node without any
-  std::vector<size_t> left_;             // the items that lack this copy
+  std::vector<size_t> answered_;  // These nodes answered, and may take items of the next replica.
+  // held_[node][item] says whether the node has the item. A row is empty until the node has any.
+  std::vector<std::vector<bool>> held_;
+  std::vector<size_t> left_;  // These items still need the replica that is being placed.
   unsigned replicas_ = 0;
-  bool failed_ = false;  // An item has failed for good.
+  bool failed_ = false;  // If set, an item has failed with an error that no retry can fix.
 };
 
 }  // namespace kvstore

@@ -13,7 +13,8 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kAskSoonest = kMillisecond, kAskLatest = 1000 * kMillisecond;  // for a node's keys
+// These constants bound the interval at which a node is polled for its remote keys.
+constexpr Nanos kAskSoonest = kMillisecond, kAskLatest = 1000 * kMillisecond;
 
 std::vector<std::string> nics_in(const Fabrics& fabrics) {
   std::vector<std::string> nics;
@@ -21,7 +22,8 @@ std::vector<std::string> nics_in(const Fabrics& fabrics) {
   return nics;
 }
 
-// Where either side has no NIC, or the node is older than 0.3, UCX chooses the lanes.
+// Switches to a single fabric in which UCX chooses the transports. That is needed if either side
+// has no RDMA NIC, or the node is older than kvstore 0.3.
 bool let_ucx_choose(Fabrics* fabrics, Deadline* wait, std::string* error) {
   const Nanos began = monotonic_now();
   *fabrics = {Fabric::open(error)};
@@ -55,7 +57,8 @@ std::shared_ptr<RemoteMemory> RemoteMemory::open(Link& node, Options options, De
     if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
     reached.nics.push_back({"", reached.address, reached.key});
   }
-  if (node.version() < 4) {  // Its pool is one piece.
+  // Before wire version 4, a node registers its whole pool as one region.
+  if (node.version() < 4) {
     reached.piece_bytes = UINT64_MAX;
     for (const wire::Nic& nic : reached.nics) reached.pieces.push_back({{nic.key}});
   }
@@ -92,7 +95,7 @@ RemoteMemory::~RemoteMemory() {
   }
 }
 
-// ---- the node's keys ---------------------------------------------------------------------------
+// ---- the node's remote keys --------------------------------------------------------------------
 
 void RemoteMemory::take_keys(wire::Reached* reached) {
   if (reached->pieces.size() != nics_.size() || reached->piece_bytes == 0) return;
@@ -109,7 +112,8 @@ Io RemoteMemory::ask_for_keys(Link& node) {
   return io;
 }
 
-// It has no deadline: a large pool takes minutes.
+// Polls the node for its remote keys. There is no deadline, since registering a large pool takes
+// minutes.
 Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
   const std::lock_guard lock(asking_);
   if (!awaits_keys()) return Io::kDone;
@@ -129,7 +133,7 @@ Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
-  // A failure of that link shows in its owner's next request.
+  // An error on link_ is not reported here, because the link's owner sees it on its next request.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -147,7 +151,8 @@ void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
   }
 }
 
-// Hosts of one kind are cabled NIC to NIC. Other clients spread over the node's NICs by chance.
+// Returns which of the node's NICs to try first. Hosts with equally many NICs are assumed to be
+// cabled alike, so NICs pair by name or index. Other clients start at a random NIC.
 size_t RemoteMemory::first_choice(size_t path) const {
   if (nics_.size() != pairs_.size()) return (turn_ + path) % nics_.size();
   const auto same = std::ranges::find(nics_, fabric(path).nic(), &wire::Nic::name);
@@ -177,10 +182,12 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    paths_.moved(path, Flow::kIn, 1, 0);  // So the node hears that its NIC works.
+    // Counting one byte triggers a report to the node, which shows that its NIC works.
+    paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {
-    // Such a NIC is on another network. UCX logs an error at each try.
+    // A NIC that has never had a route is on another network. Probe it rarely, because UCX logs an
+    // error on each try.
     paths_.fail(path, why, !routed && !paths_.has_worked(path));
   }
   pair.error = std::move(why);
@@ -191,7 +198,7 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
 
 Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, std::string* lanes,
                           std::string* error) {
-  // Until a rail has worked once, the calls' timeout applies if it is longer.
+  // Until a path has worked once, its probe gets at least the client's call timeout.
   const Nanos timeout =
       std::max(timing.network.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
   const size_t theirs = pairs_[path].theirs.load();
@@ -237,7 +244,8 @@ Io RemoteMemory::let_node_read_back(size_t path, const Link::Wanted& node, const
     message.wait_ns = wait.deadline - monotonic_now();
     io = link->ask(message, &fetched, wait);
     if (io != Io::kDone || fetched.status != Status::kOutOfSpace) break;
-    std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));  // It has too many probes.
+    // The node is serving too many probes, so wait and retry.
+    std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));
     if (io = check_deadline(wait); io != Io::kDone) break;
   }
   return io == Io::kDone && fetched.status != Status::kOk ? Io::kLost : io;
@@ -336,7 +344,7 @@ void RemoteMemory::address(size_t path, wire::Fetch* message) const {
 std::string RemoteMemory::gpus() const {
   const char* const why = no_gpus_.load();
   if (why == nullptr) return "; a GPU's memory too (GPUDirect)";
-  if (*why == '\0') return "";  // nobody asked
+  if (*why == '\0') return "";  // GPUDirect was not requested.
   return "; blocks on a GPU pass through the host's memory: " + std::string(why);
 }
 

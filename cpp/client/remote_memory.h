@@ -1,10 +1,10 @@
-// A node's memory as this process reads it over UCX: a rail for each NIC here (network_paths.h), which is
-// paired with one of the node's.
+// RemoteMemory reads a node's pool over UCX. Each local NIC forms one path (network_paths.h), and
+// is paired with one of the node's NICs.
 //
-// A rail carries reads only after a probe has connected it, so no call waits for a connection.
-// While the node registers its pool, the probes wait for its keys.
-// Threads: any. Each probe has one of its own.
-// Owns: its probes, which end with it.
+// A path carries reads only after a probe has connected it, so no call waits for a connection.
+// While the node is still registering its pool, the probes wait for its remote keys.
+// Threads: all methods are thread-safe. Each probe runs on its own thread.
+// Ownership: the destructor stops and joins the probe threads.
 #pragma once
 
 #include <atomic>
@@ -27,58 +27,66 @@ class RemoteMemory {
  public:
   struct Options {
     std::string node;
-    Fabrics fabrics;  // as Fabric::open_all gives them
+    Fabrics fabrics;  // The fabrics come from Fabric::open_all().
     Home home;
-    Nanos timeout = 0;  // of the calls; a probe waits at least as long
-    // It is for a node's copies: they go into its pool, and a source without a NIC is refused.
+    Nanos timeout = 0;  // A probe of a new path waits at least as long as this call timeout.
+    // A node sets this flag to copy blocks from another node into its own pool. A source without an
+    // RDMA NIC is then refused.
     bool only_nics = false;
   };
-  // Asks the node how it is reached. Null, with why.
+  // Asks the node for its UCX addresses. On failure, returns null and sets `failed` and `error`.
   static std::shared_ptr<RemoteMemory> open(Link& node, Options options, Deadline wait, Io* failed,
                                             std::string* error);
   ~RemoteMemory();
 
-  // ---- which rails work
-  // Begins the probes that are due. With `node` they also have it read back, as it does in a put.
-  // REQUIRES without `node`: the link that opened this lives, and is idle. It may ask there for keys.
+  // ---- probing the paths
+  // Starts the probes that are due. If `node` is given, they also check that the node can read this
+  // process's memory, as a put requires.
+  // REQUIRES: without `node`, the link passed to open() is alive and idle, since remote keys may be
+  // requested on it.
   void probe(const std::optional<Link::Wanted>& node);
-  // Waits until a rail is up, or none can be. A node that registers its pool gets as long again for
-  // that, and if it needs longer, TCP serves meanwhile: the result is kDone.
+  // Waits until a path is up or all probes have failed. A node that is still registering its pool
+  // gets one extra timeout for that. If it needs longer, the result is kDone, and blocks use TCP in
+  // the meantime.
   Io wait_for_path(Deadline wait, std::string* error);
   NetworkPaths& paths() { return paths_; }
   bool works() const { return !paths_.for_slices(Flow::kIn).empty(); }
   bool awaits_keys() const { return !has_keys_.load(); }
   std::string lanes() const;
-  std::vector<wire::Ping> take_updates();  // for the node's metrics
+  // Returns pings that report each NIC's new traffic and failures, for the node's metrics.
+  std::vector<wire::Ping> take_updates();
 
   // ---- moving bytes
-  // Bounds one try, and leaves time for another rail and for TCP.
+  // Returns the deadline for one attempt, leaving time to retry on another path and over TCP.
   static Deadline one_try(Deadline call);
   struct Piece {
     uint8_t* target;
-    Extent source;  // in the node's segment
+    Extent source;  // The extent is relative to the node's segment.
   };
-  // After anything but kDone nothing more is read. REQUIRES: the rail has been up.
+  // Reads the pieces from the node's pool, and stops at the first failure.
+  // REQUIRES: the path has been up at least once.
   Io read(size_t path, std::span<const Piece> pieces, const Deadline& wait);
-  void address(size_t path, wire::Fetch* message) const;  // The node is to read over this rail.
+  // Fills in `message` so that the node reads over this path.
+  void address(size_t path, wire::Fetch* message) const;
   Fabric& fabric(size_t path) const { return *options_.fabrics[path]; }
 
-  // Whether NICs move a GPU's memory without the host's (GPUDirect). The user has to ask for it,
-  // and the first transfer that fails ends it.
+  // Returns whether NICs access GPU memory directly (GPUDirect). The user must enable it, and the
+  // first failed transfer disables it.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
   void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
-  std::string gpus() const;              // in words, behind the lanes
-  std::string why_no_gpudirect() const;  // in brackets; empty if nobody asked for it
+  std::string gpus() const;  // Describes the GPUDirect status, as a suffix for lanes().
+  // Returns the reason in parentheses, or "" if GPUDirect works or was not requested.
+  std::string why_no_gpudirect() const;
 
  private:
   struct Pair {
-    std::atomic<size_t> theirs{0};  // the node's NIC
-    // Guarded by mutex_.
+    std::atomic<size_t> theirs{0};  // The path uses the node's NIC with this index.
+    // mutex_ guards the fields below.
     std::thread probe;
     bool probing = false;
-    size_t probes = 0;  // that have ended
+    size_t probes = 0;  // This many probes have finished.
     std::string lanes;
-    std::string error;  // of the last probe
+    std::string error;  // The error comes from the last probe.
     uint64_t reported_sent = 0, reported_received = 0;
   };
   RemoteMemory(Options options, Link& link, wire::Reach reach, wire::Reached node);
@@ -92,21 +100,25 @@ class RemoteMemory {
   size_t first_choice(size_t path) const;
 
   const Options options_;
-  Link* const link_;  // the one that opened this
+  Link* const link_;  // This link was passed to open(), and is not owned.
   const wire::Reach reach_;
-  const std::vector<wire::Nic> nics_;  // the node's: at least one, which has no name if UCX chooses
-  const uint64_t blocks_;              // where its pool begins
-  const bool reads_back_;              // The node knows the probe for that.
+  // The node's NIC list is never empty. If UCX chooses the NICs, it has one unnamed entry.
+  const std::vector<wire::Nic> nics_;
+  const uint64_t blocks_;  // The pool starts at this address in the node's process.
+  // If set, the node supports probes in which it reads this process's memory.
+  const bool reads_back_;
   const size_t turn_ = random_id().low >> 1;
   NetworkPaths paths_;
   std::vector<Pair> pairs_;
-  std::mutex asking_;  // One probe asks for the keys, and the others wait for it.
+  std::mutex asking_;  // This mutex lets one probe fetch the remote keys while the others wait.
   std::atomic<bool> has_keys_{false};
-  // These two are constant once has_keys_ is set.
+  // piece_bytes_ and pieces_ are constant once has_keys_ is set.
   uint64_t piece_bytes_ = 0;
-  std::vector<wire::PieceKeys> pieces_;  // by the node's NIC
+  std::vector<wire::PieceKeys> pieces_;  // Each of the node's NICs has its own remote keys.
   std::atomic<bool> ending_{false};
-  std::atomic<const char*> no_gpus_{""};  // why; empty: nobody asked; null: it does
+  // no_gpus_ says why GPUDirect is off. It is "" if GPUDirect was not requested, and null if it is
+  // on.
+  std::atomic<const char*> no_gpus_{""};
   mutable std::mutex mutex_;
   std::condition_variable probed_;
 };

@@ -10,7 +10,8 @@ void Removal::on_list(MemberList list, Nanos now) {
   list_ = std::move(list);
   asks_master_ = list_.fresh;
   blocking_.clear();
-  if (list_.complete_in > 0) {  // That wait is the master's own, and so is not the call's time.
+  // Waiting for a new master to complete its member list does not count against the call's timeout.
+  if (list_.complete_in > 0) {
     if (!std::exchange(waited_for_members_, true))
       deadline_ = later(now + std::min(list_.complete_in, timing.master.settling), timeout_);
     return retry("the master has just started, and waits for its nodes or for etcd", now);
@@ -39,7 +40,8 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     blocking_.push_back(node.epoch);
     std::string& names = answer.result == Answer::kMayNotLast ? not_journaled : missing;
     names += (names.empty() ? "" : ", ") + node.address;
-    // The node may be stopping, or marking its disks as stale, or its successor may be joining.
+    // A retry can help if the node is stopping or marking its disks stale, or if its replacement is
+    // joining.
     may_come = may_come && (can_be_owed || answer.result == Answer::kOtherProcess);
     remedy = can_be_owed ? "; call again after 30 s, and check the network from this host if "
                            "kvstore stat shows the node as healthy"
@@ -52,14 +54,17 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
-// A forgotten member is recorded again before it reads what it has missed, and a deferred removal is
-// stored before the members are read again. So one of the two sees the other.
+// A deferred removal can race with the return of an absent member:
+//   1. The member is first added to the membership, and then reads the deferred removals.
+//   2. The removal is first stored, and then the membership is read again.
+// Either the member sees the removal, or the client sees the member and retries.
 void Removal::finish(Nanos now) {
   step_ = Step::kDone;
-  if (kind_ == Kind::kClear && (list_.fresh || away_.empty()))
-    return;  // The namespace's version is stored.
+  // A clear needs no deferral, because the master stores the namespace version.
+  if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // The nodes can tell whether the members have changed since this client last had the list.
+    // Without a master, the nodes' membership digests show whether the cached list is still
+    // current.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

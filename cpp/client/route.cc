@@ -22,7 +22,8 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
     if (beside_master) return {loopback(bound), wire::Route::kAtMaster};
     return {at(towards_master, bound)};
   }
-  for (const Address& bound : listen) {  // a wildcard of the other family
+  // Fall back to a wildcard address in the IP family that the master connection does not use.
+  for (const Address& bound : listen) {
     const std::string ip =
         is_wildcard(bound.host) ? own_ip(is_ipv6(bound.host), towards_master) : "";
     if (!ip.empty()) return {at(ip, bound)};
@@ -59,7 +60,8 @@ std::vector<Address> each_master(std::span<const Address> masters, const Deadlin
     const bool six = std::ranges::all_of(ips, is_ipv6);
     const bool both = !six && std::erase_if(ips, is_ipv6) > 0;
     if (ips.size() < 2) ips.clear();
-    if (ips.empty() || both) ips.push_back(master.host);  // A name is dialled in both families.
+    // Keep the host name itself, because dialling a name tries both IPv4 and IPv6.
+    if (ips.empty() || both) ips.push_back(master.host);
     for (const std::string& ip : ips) add({ip, master.port, master.path});
   }
   return each;

@@ -1,5 +1,5 @@
-// The address that a node advertises, and those that are dialled.
-// Threads: any.
+// These functions choose the address that a node advertises, and the addresses that clients dial.
+// Threads: any thread may call them.
 #pragma once
 
 #include <optional>
@@ -21,15 +21,16 @@ struct Advertised {
 // it reaches its master. REQUIRES: `listen` is not empty.
 Advertised advertise(std::span<const Address> listen, const std::string& towards_master);
 
-// Returns the addresses of "HOST:PORT,HOST:PORT"; none with the reason. A path is taken whole.
+// Parses "HOST:PORT,HOST:PORT". A unix socket path is not split at commas. On failure, returns an
+// empty list and sets `error`.
 std::vector<Address> parse_addresses(const std::string& text, std::string* error);
 
-// A name with several IPv4 addresses, or else IPv6 ones, stands for as many masters. Other names stay names.
-// `resolved` becomes true if any look-up succeeds.
+// Expands each host name that has several IP addresses into one master per address, preferring IPv4
+// over IPv6. Other names are left as they are. Sets `resolved` if any lookup succeeds.
 std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
                                  bool* resolved);
 
-// Returns where a node is dialled by who reaches the master at `master`.
+// Returns the address to dial for a node, given that this client reaches the master at `master`.
 std::optional<Address> dial_address(const std::string& address, wire::Route route,
                                     const Address& master);
 

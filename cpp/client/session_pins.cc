@@ -5,8 +5,8 @@
 namespace kvstore {
 namespace {
 
-// A node before wire 5 has only the unpin that falls back on a kept pin, so the request must not
-// reach a later incarnation of the session.
+// Sends an unpin only within the session that took the pin, unless the pin is time-limited. In a
+// later session, a node before wire version 5 would release a persistent pin instead.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
@@ -48,7 +48,7 @@ SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
       if (retries) add(own, {&again, 1});
       continue;
     }
-    // A node before wire 4 gives only a count.
+    // A node before wire version 4 returns only a count, without per-key results.
     const bool by_key = applied.results.size() == items.size();
     for (size_t i = 0; i < items.size(); ++i) {
       if (by_key ? (applied.results[i] & wire::Applied::kDone) != 0 : i < applied.count)

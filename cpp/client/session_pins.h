@@ -1,7 +1,7 @@
-// Remembers where a client has set pins that end with its sessions, so that its unpin ends those and
-// nothing else. Such an unpin goes only to the nodes that took the pin. It needs no master, and never
-// ends a kept pin, even if the session and its pins were lost meanwhile.
-// Threads: any.
+// SessionPins remembers where a client has set session pins, so that its unpin releases only those.
+// Such an unpin goes straight to the nodes that took the pin, without the master. It never releases
+// a persistent pin, even if the session and its pins have been lost.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include <mutex>
@@ -13,35 +13,38 @@ namespace kvstore {
 
 class SessionPins {
  public:
-  // One incarnation of a session with a node. Its pins end with it.
+  // A Place identifies the node session that holds a pin. The pin ends when that session is
+  // replaced.
   struct Place {
     std::weak_ptr<NodeSession> session;
     uint64_t incarnation = 0;
-    uint64_t owner = 0;  // Only pins with a time limit have one, and those outlive the incarnation.
+    // Only time-limited pins have an owner id, which lets them outlive the session.
+    uint64_t owner = 0;
     bool operator<(const Place& other) const {
       const std::pair own(incarnation, owner), others(other.incarnation, other.owner);
       return own == others ? session.owner_before(other.session) : own < others;
     }
   };
   using Pinned = PinLedger<Place>::Pinned;
-  void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit = {});  // as in PinLedger
+  // Records new pins; see PinLedger::add().
+  void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit = {});
 
   struct Unpinned {
     size_t count = 0;
     std::vector<BlockKey> others;  // This client has no pin on these keys.
-    Io failure = Io::kDone;        // of a node that did not answer
+    Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Ends the newest pin on each key. With `retries`, the pins of a node that does not answer stay
-  // noted, since the caller will raise and the program may call again.
+  // Releases the newest pin on each key. With `retries`, pins on a node that does not answer stay
+  // recorded, so that the application can retry after the error.
   Unpinned end(KeySpan keys, bool retries);
 
-  // This client has removed the blocks, and their pins with them.
+  // Drops the pin records of blocks that this client has removed.
   void forget(KeySpan keys);
   void forget_all();
 
  private:
   std::mutex mutex_;
-  PinLedger<Place> ledger_;  // guarded by mutex_
+  PinLedger<Place> ledger_;  // mutex_ guards the ledger.
 };
 
 }  // namespace kvstore

@@ -9,12 +9,13 @@ namespace {
 
 constexpr Nanos kSlowFactor = 8;
 constexpr unsigned kStrikes = 4;
-constexpr double kNewShare = 1.0 / 8;      // of a moving average
-constexpr uint64_t kCallBytes = 16 << 10;  // A call costs about as much as so many bytes.
+constexpr double kNewShare = 1.0 / 8;  // A new sample has this weight in the moving average.
+// The fixed overhead of a call is about the cost of transferring this many bytes.
+constexpr uint64_t kCallBytes = 16 << 10;
 
 }  // namespace
 
-// Each size is four times the one before.
+// Returns a call's size class. Each class is four times as large as the previous one.
 size_t Speed::size_of(uint64_t bytes) {
   return std::min<size_t>(kSizes - 1, static_cast<size_t>(std::bit_width(bytes / kCallBytes)) / 2);
 }

@@ -1,8 +1,7 @@
-// What a client has seen of one node's speed, in one direction. A slow node is partly failed: it is
-// avoided, and tried again now and then.
+// Speed tracks how fast one node serves a client's puts or gets. A slow node is avoided, and
+// retried from time to time. Each call is compared only with calls of similar size on other nodes.
 //
-// Calls are compared only with calls of about their size, at the other nodes.
-// Threads: any. It reads no clock: `now` is an argument.
+// Threads: all methods are thread-safe. The class reads no clock; callers pass `now`.
 #pragma once
 
 #include <array>
@@ -18,13 +17,14 @@ class Speed {
  public:
   bool slow() const { return slow_.load(std::memory_order_relaxed); }
   bool avoided(Nanos now) const { return now < avoided_until_.load(std::memory_order_relaxed); }
-  // What this node has lately taken for so many bytes; 0 if that is not known.
+  // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  void begin(uint64_t bytes, Nanos now);  // While one call tries a slow node, the others avoid it.
+  // Records the start of a call. While one call retries a slow node, the others keep avoiding it.
+  void begin(uint64_t bytes, Nanos now);
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
-  // `elsewhere` is what the other nodes usually take, or 0. It matters only if the call may be slow.
-  // Returns whether slow() has changed.
+  // Records a finished call, and returns whether slow() has changed. `elsewhere` is the usual time
+  // on other nodes, or 0 if unknown; it is used only if may_be_slow(took).
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
@@ -33,10 +33,11 @@ class Speed {
 
   std::atomic<bool> slow_{false};
   std::atomic<Nanos> avoided_until_{0};
-  mutable std::mutex mutex_;                // It guards the rest.
-  std::array<double, kSizes> ns_a_byte_{};  // moving averages
-  std::array<unsigned, kSizes> strikes_{};  // slow calls in a row
-  size_t slow_size_ = 0;                    // Smaller calls do not show that it has recovered.
+  mutable std::mutex mutex_;                // This mutex guards the members below.
+  std::array<double, kSizes> ns_a_byte_{};  // Each size class has its own moving average.
+  std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
+  // Only a fast call of at least this size class shows that the node has recovered.
+  size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };
 

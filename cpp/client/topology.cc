@@ -22,7 +22,8 @@ std::vector<std::string> names_in(const fs::path& folder) {
   return names;
 }
 
-// A VLAN or a bond is where its first lower device is. The path is empty for a virtual NIC.
+// Returns a NIC's sysfs device path, which is empty for a virtual NIC. A VLAN or bond uses the path
+// of its first lower device.
 fs::path device_of(const fs::path& nic, int levels = 4) {
   std::error_code failed;
   fs::path device = fs::canonical(nic / "device", failed);
@@ -33,14 +34,16 @@ fs::path device_of(const fs::path& nic, int levels = 4) {
   return {};
 }
 
-int numa_node_of(fs::path device) {  // A virtio NIC has it one level up.
+// Searches parent directories too, because a virtio NIC has its numa_node file one level up.
+int numa_node_of(fs::path device) {
   for (int node = 0; device.has_relative_path(); device = device.parent_path()) {
     if (std::ifstream(device / "numa_node") >> node) return node;
   }
   return -1;
 }
 
-// Returns the one of several sockets to which the process is bound, or -1.
+// Returns the CPU socket that the process is bound to, or -1 if it is unbound or the host has only
+// one.
 int own_socket(const std::string& root) {
   const HostLimits host(root);
   const std::string field = "Cpus_allowed_list:\t";
@@ -68,7 +71,8 @@ std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   return std::nullopt;
 }
 
-// Returns the places of the elements around a device: <system>, <cpu>, and a <pci> for each switch.
+// Returns the offsets of the XML elements that enclose a device: <system>, <cpu>, and one <pci> per
+// switch.
 std::vector<size_t> elements_around(const fs::path& device, const std::string& xml) {
   const auto names_it = [&](std::string_view tag) {
     return std::ranges::any_of(std::array{device, device.parent_path()}, [&](const fs::path& one) {
@@ -105,7 +109,8 @@ const char* Nearness::name() const {
   return kNames[static_cast<size_t>(by)];
 }
 
-// An RDMA NIC comes with its port.
+// An RDMA NIC's name includes its port, as in "mlx5_0:1". The user may list it with or without the
+// port.
 bool Home::chooses(const std::string& nic) const {
   return std::ranges::count(nics, nic) + std::ranges::count(nics, nic.substr(0, nic.find(':'))) > 0;
 }

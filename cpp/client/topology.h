@@ -1,6 +1,7 @@
-// How near a NIC is to a GPU or to this process's socket, as sysfs tells it. A cloud that hides
-// PCIe switches shows a root bus for each, or describes them in NCCL's topology file.
-// Threads: any. Every call reads the files anew.
+// This file uses sysfs to rank NICs by their distance from a GPU or from this process's CPU socket.
+// Clouds that hide PCIe switches show one root bus per switch, or describe them in NCCL's topology
+// file.
+// Threads: any thread may call. Every call reads the files again.
 #pragma once
 
 #include <cstdint>
@@ -12,16 +13,18 @@ namespace kvstore {
 struct Nearness {
   enum class By : uint8_t { kChoice, kSwitch, kBus, kSocket, kNothing };
   By by = By::kNothing;
-  int switches_apart = 0;  // Of nested PCIe switches, the lower is the nearer.
-  auto operator<=>(const Nearness&) const = default;  // The nearest is the least.
+  // With nested PCIe switches, this counts the levels from the GPU up to the shared switch.
+  int switches_apart = 0;
+  auto operator<=>(const Nearness&) const = default;  // A nearer NIC compares as less.
   const char* name() const;
 };
 
-// What a client's NICs should be near to.
+// Home describes where a client runs, so that the nearest NICs can be chosen.
 struct Home {
-  std::vector<std::string> nics;  // chosen by the user, in place of the rest
-  std::string gpu;                // its PCI address. Without one, the process's CPUs count.
-  std::string root;               // Tests make up one.
+  std::vector<std::string> nics;  // If the user lists NICs here, the topology is ignored.
+  // `gpu` is a PCI address. If it is empty, distance is measured from the process's CPUs.
+  std::string gpu;
+  std::string root;  // Tests set this path prefix to use a fake /sys and /proc.
 
   bool chooses(const std::string& nic) const;
   Nearness nearness(const std::string& nic) const;

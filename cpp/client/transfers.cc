@@ -16,7 +16,8 @@ Transfers::~Transfers() {
   }
   for (Queue& queue : queues_) {
     queue.submitted.notify_all();
-    for (std::thread& worker : queue.workers) worker.join();  // they run it empty first
+    // The workers empty their queue before they exit.
+    for (std::thread& worker : queue.workers) worker.join();
   }
 }
 
@@ -51,7 +52,7 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
       queue.workers.emplace_back([this, kind] { this->work(kind); });
     } catch (const std::system_error&) {
       if (queue.workers.empty()) throw;
-      break;  // one will do
+      break;  // One worker is enough to make progress.
     }
   }
   queue.waiting.push_back(transfer);
@@ -106,8 +107,9 @@ void Transfers::work(Kind kind) {
 }
 
 void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
-  transfer->work =
-      nullptr;  // what it held (keys, the loan on the caller's memory) goes before anybody hears
+  // Destroy the closure first, so that its keys and its hold on the caller's memory are released
+  // before any waiter wakes.
+  transfer->work = nullptr;
   transfer->finished = monotonic_now();
   {
     const std::lock_guard lock(mutex_);
@@ -115,7 +117,8 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
     running_.remove(transfer);
     finished_.push_back(transfer);
     transfer->done.store(true);
-    if (watched_.load()) finished_event_.signal();  // in here, or it would come behind a drain
+    // Signal under the lock, or the signal could arrive after drain() has collected the transfer.
+    if (watched_.load()) finished_event_.signal();
   }
   finished_one_.notify_all();
   if (transfer->chain.end != 0) queues_[static_cast<size_t>(Kind::kSave)].submitted.notify_all();
@@ -171,7 +174,7 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  queued->work(*queued);  // It only notes the result.
+  queued->work(*queued);  // The cancelled work only records its result, so it does not block.
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);
 }

@@ -1,10 +1,12 @@
-// Calls that go on in the background: submit, then wait, poll or drain.
+// Transfers runs store calls in the background.
 //
-// Life of a transfer: submit() → queued → running → done, and finished once. cancel() makes it
-//   finish early, never not.
-// Threads: any; workers of its own, started with the first transfer. They need no interpreter.
-// Owns: its workers and two event descriptors: one tells of transfers to drain, the other wakes
-//   awaiting loops.
+//   1. submit() queues a transfer.
+//   2. A worker runs it. Every transfer finishes exactly once; cancel() only makes that sooner.
+//   3. wait() or drain() collects the finished transfer.
+//
+// Threads: all methods are thread-safe. Workers start on first use, and never need the GIL.
+// Ownership: it owns the workers and two event descriptors. One signals that there are transfers to
+// drain, and the other wakes event loops that await a transfer.
 #pragma once
 
 #include <array>
@@ -27,7 +29,8 @@
 namespace kvstore {
 
 struct Transfer {
-  CallLimits bind(CallLimits limits) const {  // Cancelling the transfer ends a call under these.
+  // Returns `limits` tied to this transfer, so that cancelling the transfer cancels the call.
+  CallLimits bind(CallLimits limits) const {
     limits.cancelled = &cancelled;
     return limits;
   }
@@ -36,69 +39,77 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // A save lets the running one finish that ends in its long head, if that is quick, so that it finds
-  // the head named (node/registered_prefixes.h).
+  // These ids identify the end of a save's long prefix and of its whole chain. A save that extends
+  // a running save waits briefly for it, so that the prefix is already registered
+  // (node/registered_prefixes.h).
   struct Ids {
     uint64_t head = 0, end = 0;
   } chain;
-  bool urgent = false;  // Guarded by the mutex of Transfers.
+  bool urgent = false;  // Transfers::mutex_ guards this flag.
   Nanos submitted = 0, started = 0;
-  // Results; constant once done.
+  // The results below are constant once `done` is set.
   Nanos finished = 0;
   PutOutcome put;
   GetOutcome get;
-  std::optional<Matched> matched;             // none: the node could not be asked
-  std::optional<std::vector<bool>> held;      // none: nobody could be asked
-  std::optional<wire::GroupsMatched> groups;  // likewise
+  // `matched`, `held` and `groups` stay empty if no server could be reached.
+  std::optional<Matched> matched;
+  std::optional<std::vector<bool>> held;
+  std::optional<wire::GroupsMatched> groups;
 };
 
 class Transfers {
  public:
   static constexpr size_t kFinishedMax = 65536;
 
-  // Each kind has its own queue and workers, so none waits behind another. A running save also
-  // pauses while there are loads, for a quarter of its timeout and at most timing.call.save_yield after it was
-  // submitted; so loads cannot starve it. A save that somebody waits for is urgent: it goes to the
-  // front of its queue, and no save pauses until it is done, since it may need that one's worker.
+  // Each kind has its own queue and workers, so no kind waits behind another. A save pauses while
+  // loads are pending, but only during the first quarter of its timeout (at most
+  // timing.call.save_yield), so loads cannot starve it.
+  //
+  // A save that a thread waits for is urgent, and moves to the front of its queue. No save pauses
+  // until it is done, because a paused save could be holding the worker that it needs.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
-  // Cancels what is left and waits for it.
+  // Cancels all unfinished transfers and waits for them.
   ~Transfers();
   Transfers(const Transfers&) = delete;
   Transfers& operator=(const Transfers&) = delete;
 
-  // With `here` the work is done before this returns: it is shorter than handing it over. Null if
-  // kFinishedMax transfers have finished and nobody has collected them.
+  // Queues `work`. With `here`, runs it on the calling thread instead, which is faster for very
+  // short work. Returns null if kFinishedMax finished transfers are still uncollected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Returns a call's limits for a transfer that is submitted now. With `idle` its timeout counts
-  // from the last progress of any transfer here, so neither queueing nor length cuts it off.
+  // Returns the limits for a transfer that is submitted now. With `idle`, the timeout restarts
+  // whenever any transfer makes progress, so a long or queued transfer does not time out.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
   void hurry(Transfer& transfer);  // Makes an unfinished save urgent, as waiting for it does.
-  // True once done; false at the deadline. Collects it: drain() will not name it any more.
+  // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
+  // longer returns the transfer.
   bool wait(Transfer& transfer, Nanos deadline);
-  // Finished and not collected, in order of finishing.
+  // Collects the finished transfers, in the order in which they finished.
   std::vector<std::shared_ptr<Transfer>> drain();
-  // A load or save that is still queued ends before this returns, since all workers may be stalled.
+  // Cancels a transfer. A load or save that is still queued finishes on the calling thread, because
+  // all workers may be stalled.
   void cancel(Transfer& transfer);
   void cancel_all();
   size_t num_unfinished() const;
 
-  // Readable while something finished and was not drained; nobody is told before it is asked for.
+  // Returns a descriptor that is readable while finished transfers are uncollected. Signalling
+  // starts with the first call.
   int event_fd();
   int await_fd() const { return await_event_.fd(); }
-  // Whether each finish shall also be signalled on await_fd.
+  // Sets whether every finished transfer also signals await_fd().
   void set_awaiting(bool awaiting) { awaiting_.store(awaiting); }
 
  private:
-  static constexpr unsigned kWorkers = 2;  // of a queue
+  static constexpr unsigned kWorkers = 2;  // Each queue has this many worker threads.
   struct Queue {
     std::deque<std::shared_ptr<Transfer>> waiting;
     std::condition_variable submitted;
     std::vector<std::thread> workers;
   };
-  // REQUIRES: mutex_ held. If it returns null, `again` is when a transfer may be due.
+  // Dequeues the next runnable transfer. If it returns null, `again` is the time to check again.
+  // REQUIRES: mutex_ is held.
   std::shared_ptr<Transfer> take_next(Queue& queue, Nanos* again);
   void work(Kind kind);
   void finish(const std::shared_ptr<Transfer>& transfer);
@@ -106,12 +117,12 @@ class Transfers {
   Traffic traffic_;
   Event finished_event_;
   Event await_event_;
-  std::atomic<bool> watched_{false};  // event_fd was asked for
+  std::atomic<bool> watched_{false};  // This flag is set once event_fd() has been called.
   std::atomic<bool> awaiting_{false};
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   uint64_t next_id_ = 1;
-  std::array<Queue, 3> queues_;  // by kind
+  std::array<Queue, 3> queues_;  // The array is indexed by Kind.
   std::list<std::shared_ptr<Transfer>> running_;
   std::list<std::shared_ptr<Transfer>> finished_;
   bool stopping_ = false;

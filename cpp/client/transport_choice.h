@@ -1,6 +1,7 @@
-// Owns the transport of a store. A store that connects before its server is up cannot know whether a
-// node or a master will answer, so it has a client for each, and the first handshake chooses for good.
-// Threads: any.
+// TransportChoice owns a store's transport. A store that connects before its server is up cannot
+// know whether a node or a master will answer. It therefore has a client for each, and the first
+// handshake makes the final choice.
+// Threads: all methods are thread-safe.
 #pragma once
 
 #include "transfer/transport.h"
@@ -14,17 +15,20 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    if (cluster_ != nullptr)
-      current().end();  // The other client would end their session unannounced.
+    // End the active client first, or the unused one would close their shared session without
+    // notifying the server.
+    if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the transport for calls that make no handshake. Grants and leases are ended at the
-  // transport that made them.
+  // Returns the transport, for calls that cannot trigger a handshake. Grants and leases must be
+  // ended on the transport that created them.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
-  Loans& loans() const { return first_->loans(); }  // A loan may span the first handshake.
+  // Borrowed caller memory is always tracked by first_, because a loan may begin before the first
+  // handshake and end after it.
+  Loans& loans() const { return first_->loans(); }
 
-  // Returns work(transport). If the node's client meets a master in this very call, it has moved
-  // nothing, and the work is repeated with the cluster's client.
+  // Returns work(transport). If the server turns out to be a master during this call, nothing has
+  // been transferred, and the work is repeated with the cluster client.
   template <class Work>
   auto call(const Work& work) const {
     while (true) {

@@ -18,7 +18,7 @@ UcxBuffers::Buffer UcxBuffers::take(RemoteMemory& remote_memory, std::optional<s
     remote_memory.paths().fail(*path, "no buffer could be registered: " + error);
     return {};
   }
-  if (staging == nullptr) {  // TCP needs no registration.
+  if (staging == nullptr) {  // TCP can use unregistered memory.
     const auto plain = std::make_shared<std::vector<uint8_t>>(bytes);
     return {{plain->data(), 0}, {}, plain};
   }
@@ -58,7 +58,8 @@ UcxBuffers::Buffer UcxBuffers::take_on_gpu(RemoteMemory& remote_memory, size_t p
   return {{one->memory->bytes().data(), UINT64_MAX, true}, one->region->key(), {one, give_back}};
 }
 
-// Returns null, and ends GPUDirect, if the GPU is full or the NIC cannot reach it.
+// Allocates and registers a GPU buffer. Returns null and disables GPUDirect if the GPU is full or
+// the NIC cannot reach it.
 std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_memory, size_t path,
                                                            const Device& device,
                                                            const Deadline& wait) {
@@ -83,7 +84,7 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_
 UcxBuffers::OnGpu::~OnGpu() {
   if (region == nullptr) return;
   const Device::Current current(memory->device());
-  region.reset();  // It is deregistered before the memory is freed.
+  region.reset();  // The region must be deregistered before its memory is freed.
 }
 
 }  // namespace kvstore

@@ -1,6 +1,6 @@
-// The registered memory through which the UCX path moves a round of blocks: a passage of the fabric
-// in host memory, or with GPUDirect a buffer on the GPU.
-// Threads: any.
+// UcxBuffers provides the registered staging buffers of the UCX data path. They are in host memory,
+// or on the GPU with GPUDirect.
+// Threads: take() is thread-safe.
 #pragma once
 
 #include <atomic>
@@ -20,12 +20,13 @@ class UcxBuffers {
   struct Buffer {
     GpuSlots slots{};
     std::string key{};
-    std::shared_ptr<void> loan{};  // It gives the memory back.
+    std::shared_ptr<void> loan{};  // Destroying the loan releases the buffer.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
-  // `gpu` is null for host memory, and `rail` is empty for TCP.
-  // The result is false, and the rail has failed, if its NIC registers no more memory.
-  // REQUIRES: the GPU's context is current; UCX 1.16 to 1.18 takes GPU memory for the host's without.
+  // Borrows a buffer. `gpu` is null for host memory, and `path` is nullopt for TCP. If the NIC
+  // cannot register more memory, the path is marked as failed and the buffer is empty.
+  // REQUIRES: the GPU's context is current, or UCX 1.16 to 1.18 mistakes GPU memory for host
+  // memory.
   Buffer take(RemoteMemory& remote_memory, std::optional<size_t> path, uint64_t bytes, GpuCall* gpu,
               const Deadline& wait);
 
@@ -44,7 +45,7 @@ class UcxBuffers {
 
   std::atomic<bool> pins_refused_{false};
   std::mutex mutex_;
-  std::vector<std::unique_ptr<OnGpu>> on_gpu_;  // guarded by mutex_
+  std::vector<std::unique_ptr<OnGpu>> on_gpu_;  // mutex_ guards this list.
 };
 
 }  // namespace kvstore

@@ -1,14 +1,17 @@
-// This file has the steps of an upsert of Mooncake's API, on a store whose blocks are immutable.
+// This file implements the upsert of Mooncake's API on a store whose blocks are immutable.
 //
-//   look → check → remove at every member → put → compare the nodes' values; again after a dispute
+//   1. Look up the keys, and check that the removal and the put can succeed.
+//   2. Remove the keys on every member. The tombstones stop copies that are in flight.
+//   3. Put the new values.
+//   4. Compare the values on all nodes, and start again for keys that conflict.
 //
-// The removal's tombstones stop the copies that are under way. Of two writers whose puts went to
-// different nodes, the later one sees both values and begins again, so readers end up with one.
-// Exactly the nodes that the removal has reached must answer, since one that has gone in between
-// may come back with the other writer's value.
-// The removal costs a round trip to every node, so the first round leaves it out for new keys in a
-// quiet cluster. Every node must then answer the comparison.
-// The I/O and the clock come from an UpsertIo, so that the simulation runs the same steps.
+// If two writers put to different nodes, the later one sees both values in step 4 and retries, so
+// readers end up with one value. Exactly the nodes that step 2 reached must answer in step 4,
+// because a node that left in between could return with the other writer's value.
+//
+// Step 2 costs a round trip to every node, so the first attempt skips it if the keys are new and no
+// repair is pending. Every node must then answer in step 4.
+// UpsertIo supplies the I/O and the clock, so that the simulation runs the same steps.
 #pragma once
 
 #include <algorithm>
@@ -22,33 +25,35 @@ namespace kvstore {
 
 struct UpsertView {
   bool any_held = true;
-  bool quiet = false;           // No repair or drain is copying blocks (wire::Located).
-  bool needs_counter = false;   // The masters do not store the membership.
-  bool counter_raised = false;  // This client has raised the upsert counter on this list of nodes.
+  bool quiet = false;  // If set, no repair or drain is copying blocks (wire::Located).
+  // The upsert counter is needed if the masters do not store the membership.
+  bool needs_counter = false;
+  // If set, this client has already raised the upsert counter on the current set of nodes.
+  bool counter_raised = false;
 };
 
-// Each call applies to the items that look() was last given, and each vector has one flag for each of
-// them. A call that throws ends the upsert.
+// UpsertIo does the I/O of an upsert. Each call applies to the items last passed to look(), and
+// each vector has one flag per item. An exception ends the upsert.
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
   virtual UpsertView look(const std::vector<size_t>& items) = 0;
-  // Throws if the removal or the put would fail, while the old values are still there.
+  // Throws if the removal or the put would fail, so that the old values are not removed in vain.
   virtual void check() = 0;
   // Removes the items at every member, and returns which of them had a persistent pin.
   virtual std::vector<bool> remove() = 0;
-  // Returns false if the list of nodes has changed since look(), so that a node may have been missed.
+  // Returns false if the node list has changed since look(), because a node may have been missed.
   virtual bool raise_counter() = 0;
   // Stores and pins the new values, and returns which keys another writer had filled meanwhile.
   virtual std::vector<bool> put(const std::vector<bool>& pinned) = 0;
-  // Returns under which keys two nodes may hold different bytes.
+  // Returns for each key whether two nodes may hold different bytes.
   virtual std::vector<bool> compare() = 0;
   virtual void pause(Nanos duration) = 0;
   virtual Nanos now() = 0;
 };
 
-// Returns the items for which other writers kept coming between until the timeout. Those have no
-// value now, since a conflict is ended by a removal even then.
+// Runs an upsert, and returns the items that still conflicted with other writers at the timeout.
+// Those items are removed, so that no conflicting values remain.
 inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos timeout,
                                       uint64_t seed) {
   constexpr Nanos kPauseMax = 100 * kMillisecond;
@@ -88,8 +93,9 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   }
 }
 
-// Raises an upsert counter by `raise_at_all`, which returns the highest value that a node has then.
-// All nodes first get the highest one, since another client may be halfway through.
+// Raises the upsert counter on all nodes (values/upsert_counter.h). raise_at_all(to) returns the
+// highest value on any node. All nodes are first brought to that value, since another client may be
+// halfway through raising it.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
   const uint32_t from = std::max(1U, raise_at_all(1));
   for (uint32_t to = from; to <= from + 3; ++to) raise_at_all(to);
