@@ -82,7 +82,7 @@ wire::SessionsAre AdminClient::sessions() {
                                 " is older than 0.3, and lists no sessions; upgrade it");
 }
 
-constexpr const char* kNoCauses = " is older than 0.3, and counts no causes; upgrade it";
+constexpr const char* kNoCauses = " is older than 0.3, and has no hit statistics; upgrade it";
 
 wire::HitStatsReply AdminClient::hit_stats() {
   return ask<wire::HitStatsReply>(wire::AskHitStats{}, 3, kNoCauses);

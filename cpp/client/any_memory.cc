@@ -55,7 +55,8 @@ PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Mem
                                                  slice(blocks, 0, count), gpu, limits);
     outcome.statuses.resize(blocks.size(), Status::kOutOfSpace);
     if (outcome.message.empty())
-      outcome.message = "a chain is stored up to its 65,536th block; larger blocks reach further";
+      outcome.message =
+          "a chain is stored up to its 65,536th block; use larger blocks for more tokens";
     return outcome;
   }
   limits.yield_to_loads();

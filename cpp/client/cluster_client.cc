@@ -163,7 +163,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   if (!wire::tenant_in(master.options().token.get().current).empty())
     refuse("replicate needs the cluster's token, not a tenant's");
   if (master.wire_version() < 2)
-    refuse("this master speaks wire 1, which has no copies; upgrade it");
+    refuse("this master speaks wire 1, which cannot copy blocks between nodes; upgrade it");
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};

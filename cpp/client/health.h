@@ -55,7 +55,7 @@ class Health {
     silent_since_ = since;
     probed_ = false;
     circuit_opens_at_ = std::max(since + timeout_, now + timing.session.silence);
-    error_ = server_ + ": no answer in time; nothing is asked until it answers";
+    error_ = server_ + ": no answer in time; no requests are sent until it answers";
     return true;
   }
   // Returns true for the first probe since the server stopped answering.

@@ -59,7 +59,7 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Fai
   } else {
     failure->detail =
         failure->io == Io::kLost && !link->has_stalled_
-            ? "the connection ended before the node had said who it is: a port for something else?"
+            ? "the connection ended during the handshake; does another service use this port?"
             : "no answer in time";
   }
   return nullptr;

@@ -38,7 +38,7 @@ std::shared_ptr<Mapping> Mapping::map(const Descriptor& data, const Descriptor& 
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error) {
   if (!holds(data, pool_bytes) || !holds(headers, header_bytes)) {
-    *error = "the node's memory is not as it should be";
+    *error = "the node's memory files are too short, or not sealed against shrinking";
     return nullptr;
   }
   std::shared_ptr<Mapping> mapping(new Mapping());

@@ -352,7 +352,7 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     outcome.message = io == Io::kTimedOut ? kPutTimedOut : session_->last_error();
   } else if (!done.known || done.statuses.size() != grants.items.size()) {
     std::ranges::replace(outcome.statuses, Status::kOk, Status::kUnavailable);
-    outcome.message = "the node no longer knows this put: it was restarted, or gave it up";
+    outcome.message = "the node no longer knows this put: it was restarted, or has aborted the put";
   } else {
     for (size_t i = 0; i < done.statuses.size(); ++i) {
       // Report a block that was never fully written as cancelled instead of corrupt.

@@ -249,7 +249,7 @@ Answer ask_wire3(NodeSession& session, const auto& message) {
   if (session.handshake_done() && session.wire_version() < 3) {
     throw std::system_error(
         std::make_error_code(std::errc::operation_not_supported),
-        "this node or master is older than 0.3, and cannot tell that; upgrade it");
+        "this node or master is older than 0.3, and does not support this call; upgrade it");
   }
   Answer answer;
   if (!session.handshake_done() ||

@@ -218,8 +218,9 @@ bool NodeSession::ensure_session(const Deadline& wait, Io* failed) {
     opened.control.reset();
     failure = {.io = Io::kRefused,
                .peer = options_.address.text(),
-               .detail = master() ? "a node has taken the master's place"
-                                  : "a master has come there; connect again, to its cluster"};
+               .detail = master()
+                             ? "a node has taken the master's place"
+                             : "a master has replaced the node; connect again to use its cluster"};
   }
   const bool connected = opened.control != nullptr && install(std::move(opened), &failure);
   *failed = failure.io;

@@ -42,7 +42,7 @@ std::shared_ptr<RemoteMemory> RemoteMemory::open(Link& node, Options options, De
   wire::Reached reached;
   if (const Io io = node.ask(message, &reached, wait); io != Io::kDone) {
     *failed = io;
-    *error = io == Io::kRefused ? node.refusal() : "no answer to how it is reached over UCX";
+    *error = io == Io::kRefused ? node.refusal() : "no answer to the request for its UCX addresses";
     return nullptr;
   }
   if (!reached.why.empty()) {
@@ -165,7 +165,7 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   const size_t count = nics_.size(), first = first_choice(path);
   const size_t blamed = paths_.has_worked(path) ? pair.theirs.load() : first;
   const bool keyed = !node || wait_for_keys(*node) == Io::kDone;
-  std::string lanes, why = keyed ? "" : "no answer to whether it has registered its pool";
+  std::string lanes, why = keyed ? "" : "no answer to the request for its pool's remote keys";
   bool routed = !keyed;
   Io io = Io::kLost;
   for (size_t step = 0, slow = 0;
@@ -223,7 +223,7 @@ Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, 
   }
   if (io == Io::kTimedOut)
     *error += ": no answer in " + std::to_string(timeout / (1000 * kMillisecond)) + " s";
-  if (io == Io::kDone && emulated && reaches_gpus()) lose_gpus("no NIC reads by itself");
+  if (io == Io::kDone && emulated && reaches_gpus()) lose_gpus("UCX only emulates RDMA reads");
   return io;
 }
 

@@ -86,7 +86,7 @@ void Removal::finish(Nanos now) {
 
 void Removal::on_deferred(const wire::Deferred& reply, Nanos now) {
   if (!reply.error.empty())
-    return retry("it cannot be stored for " + absent_nodes() + ": " + reply.error, now,
+    return retry("the change cannot be stored for " + absent_nodes() + ": " + reply.error, now,
                  "; call again when the masters can write their state");
   deferred_.insert(to_defer_.begin(), to_defer_.end());
   deferred_membership_ = reply.member_records;

@@ -118,7 +118,8 @@ struct ByteRange {
 };
 
 inline constexpr const char* kPutTimedOut =
-    "not all bytes had gone to the node in time; a longer timeout= helps where the network is slow";
+    "not all bytes were sent to the node in time; a longer timeout= helps where the network is "
+    "slow";
 
 struct PutOutcome {
   static PutOutcome all(size_t blocks, Status status, std::string message = {}) {
