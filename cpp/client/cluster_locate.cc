@@ -118,12 +118,12 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
 // node.
 std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGroups& question,
                                                              uint16_t rank,
-                                                             std::span<const BlockKey> head) {
+                                                             std::span<const BlockKey> prefix) {
   const Deadline wait = match_wait();
   if (master_->wire_version() < 4 || !fits_message(question.keys, question.groups) ||
       rank >= question.groups.front().sizes.front() || !unheard(wait.deadline).empty())
     return std::nullopt;
-  Counted counted = question.counted ? Counted({UINT32_MAX, head}) : Counted();
+  Counted counted = question.counted ? Counted({UINT32_MAX, prefix}) : Counted();
   std::vector<uint32_t> without;
   Grouped found;
   size_t counted_hits = 0;
@@ -189,7 +189,7 @@ wire::Locate ClusterMap::question_of(std::span<const BlockKey> keys, bool run, C
   wire::Locate message{{keys.begin(), keys.end()}, run, counted.has_value()};
   if (counted) {
     message.held_max = static_cast<uint32_t>(counted->hits_max);
-    message.head.assign(counted->head.begin(), counted->head.end());
+    message.head.assign(counted->prefix.begin(), counted->prefix.end());
   }
   return message;
 }

@@ -149,8 +149,8 @@ void ClusterMap::fetch_in_background() {
   const std::lock_guard lock(mutex_);
   if (fetch_wanted_.exchange(true)) return;
   try {
-    if (!kept_) maintenance_->add(this, round);
-    kept_ = true;
+    if (!has_maintenance_round_) maintenance_->add(this, round);
+    has_maintenance_round_ = true;
     if (master_->answers()) maintenance_->wake(this);
   } catch (const std::system_error&) {  // No thread could be started. The next lookup tries again.
     fetch_wanted_.store(false);

@@ -148,7 +148,7 @@ class ClusterMap {
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    std::span<const BlockKey> head;  // These keys precede the requested keys in their chain.
+    std::span<const BlockKey> prefix;  // These keys precede the requested keys in their chain.
   };
   using Counted = std::optional<Match>;
   // Finds the nodes that hold each key. With `run`, it stops at the first missing block. If
@@ -167,7 +167,7 @@ class ClusterMap {
     std::vector<wire::Writers> writers;
   };
   std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
-                                       std::span<const BlockKey> head);
+                                       std::span<const BlockKey> prefix);
   // Locates every key. If the master is slow and asking the nodes leaves blocks missing, the master
   // is asked again with more time.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
@@ -247,7 +247,7 @@ class ClusterMap {
   uint64_t member_records_ = 0;
   bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;
-  bool kept_ = false;  // If set, the map is registered with the maintenance thread.
+  bool has_maintenance_round_ = false;
   // A cache entry holds a 40-bit key tag and a 24-bit node number. Colliding keys overwrite each
   // other.
   std::vector<std::atomic<uint64_t>> locations_ = std::vector<std::atomic<uint64_t>>(1 << 16);

@@ -22,9 +22,9 @@ class ConnectionPool {
       if (!paths->up(link->path())) stranded_.push_back(std::move(link));
     }
     if (!stranded_.empty()) std::erase(idle_, nullptr);
-    const size_t way = paths == nullptr ? 0 : paths->pick(path);
+    const size_t picked = paths == nullptr ? 0 : paths->pick(path);
     for (auto at = idle_.end(); at != idle_.begin();) {
-      if ((*--at)->path() != way) continue;
+      if ((*--at)->path() != picked) continue;
       std::unique_ptr<Link> link = std::move(*at);
       at = idle_.erase(at);
       if (!check || link->idle_and_alive()) return link;

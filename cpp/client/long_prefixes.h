@@ -87,7 +87,7 @@ class LongPrefixes {
   using Parts = std::map<MemberPtr, std::vector<size_t>>;
   Parts locate_parts(KeySpan prefix, std::span<const size_t> depths, const CallLimits& limits,
                      bool* is_whole);
-  LongPrefix name(KeySpan prefix, const CallLimits& limits);
+  LongPrefix register_prefix(KeySpan prefix, const CallLimits& limits);
   std::vector<bool> send_to(LongPrefix& prefix, const MemberPtr& member, wire::Chain message,
                             const CallLimits& limits);
   CallLimits brief(const CallLimits& limits) const;
@@ -139,13 +139,13 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
   if (known && monotonic_now() < known.mapped().expires &&
       std::ranges::all_of(known.mapped().holders, goes_on))
     return std::move(known.mapped());
-  return name(request.keys.first(request.skip), limits);
+  return register_prefix(request.keys.first(request.skip), limits);
 }
 
 // Registers the prefix with its holders. The node with the last block is tried first: it often has
 // the whole prefix, which saves looking up every key on the master.
 template <class Map>
-auto LongPrefixes<Map>::name(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
+auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
   std::vector<size_t> left = depths_of(prefix);
   MemberPtr likely;

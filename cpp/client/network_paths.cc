@@ -367,21 +367,21 @@ std::vector<PathReport> NetworkPaths::report() const {
 
 // ---- slices ------------------------------------------------------------------------------------
 
-Slicer::Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> ways, size_t items,
+Slicer::Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> worker_paths, size_t items,
                uint64_t bytes)
     : paths_(paths),
       flow_(flow),
       items_(items),
       item_bytes_(static_cast<double>(bytes) / static_cast<double>(items)),
-      ways_(ways.begin(), ways.end()) {}
+      worker_paths_(worker_paths.begin(), worker_paths.end()) {}
 
 Slicer::Slice Slicer::next(size_t worker) {
   const std::lock_guard lock(mutex_);
-  const std::optional<size_t> way = std::exchange(ways_[worker], std::nullopt);
-  if (!way || dealt_ == items_) return {};
-  const double rate = paths_.rate(*way, flow_);
+  const std::optional<size_t> path = std::exchange(worker_paths_[worker], std::nullopt);
+  if (!path || dealt_ == items_) return {};
+  const double rate = paths_.rate(*path, flow_);
   double workers = 1, all = rate, fastest = rate;
-  for (const std::optional<size_t>& other : ways_) {
+  for (const std::optional<size_t>& other : worker_paths_) {
     if (!other) continue;
     const double theirs = paths_.rate(*other, flow_);
     workers += 1;
@@ -396,11 +396,11 @@ Slicer::Slice Slicer::next(size_t worker) {
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }
-  if (workers > 1 && !paths_.up(*way)) return {};
+  if (workers > 1 && !paths_.up(*path)) return {};
   const auto count = static_cast<size_t>(std::max(1.0, std::round(bytes / item_bytes_)));
   const Slice slice{dealt_, std::min(count, items_ - dealt_)};
   dealt_ += slice.count;
-  ways_[worker] = way;
+  worker_paths_[worker] = path;
   return slice;
 }
 

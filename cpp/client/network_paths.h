@@ -127,8 +127,8 @@ class NetworkPaths {
 // Threads: next() is thread-safe.
 class Slicer {
  public:
-  // `ways` gives the path that each worker uses.
-  Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> ways, size_t items,
+  // `worker_paths` gives the path that each worker uses.
+  Slicer(const NetworkPaths& paths, Flow flow, std::vector<size_t> worker_paths, size_t items,
          uint64_t bytes);
   struct Slice {
     size_t first = 0, count = 0;
@@ -142,7 +142,7 @@ class Slicer {
   const double item_bytes_;
   std::mutex mutex_;
   // mutex_ guards the members below.
-  std::vector<std::optional<size_t>> ways_;  // A finished worker's path is nullopt.
+  std::vector<std::optional<size_t>> worker_paths_;  // A finished worker's path is nullopt.
   size_t dealt_ = 0;
 };
 

@@ -128,10 +128,10 @@ wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallL
     message.omitted = static_cast<uint32_t>(request.skip - 1);
     message.after = request.after.value_or(request.prefix_id());
     if (!request.after && !chain({message.after}, limits).known) {
-      wire::Chain head{0, {request.keys.data(), request.keys.data() + request.skip}};
-      head.depths.resize(request.skip);
-      std::iota(head.depths.begin(), head.depths.end(), 0);
-      chain(std::move(head), limits);
+      wire::Chain prefix{0, {request.keys.data(), request.keys.data() + request.skip}};
+      prefix.depths.resize(request.skip);
+      std::iota(prefix.depths.begin(), prefix.depths.end(), 0);
+      chain(std::move(prefix), limits);
     }
   }
   const KeySpan keys = request.keys.subspan(message.omitted);
@@ -264,7 +264,7 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
 bool NodeClient::take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const {
   const size_t count = grants.items.size();
   if (io != Io::kDone || granted.statuses.size() != count || granted.slots.size() != count) {
-    if (grants.incarnation != 0) session_->owe_abort(grants.id, grants.incarnation);
+    if (grants.incarnation != 0) session_->queue_abort(grants.id, grants.incarnation);
     const Status failed = io == Io::kDone ? Status::kUnavailable : status_of(io);
     std::ranges::replace(grants.statuses, Status::kOutOfSpace, failed);
     std::ranges::replace(grants.statuses, Status::kOk, failed);
@@ -346,7 +346,7 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     return outcome;
   }
   if (io != Io::kDone) {
-    session_->owe_abort(grants.id, grants.incarnation);
+    session_->queue_abort(grants.id, grants.incarnation);
     std::ranges::replace(outcome.statuses, Status::kOk,
                          end == 0 ? status_of(io) : Status::kOutcomeUnknown);
     outcome.message = io == Io::kTimedOut ? kPutTimedOut : session_->last_error();
@@ -539,7 +539,7 @@ Released NodeClient::release(LeaseBatch& batch) {
     wire::Released answer{false};
     if (leases.incarnation == session_->incarnation() &&
         session_->ask(message, &answer, session_->cleanup_wait(), true) != Io::kDone)
-      session_->owe_release(leases.id, leases.incarnation);
+      session_->queue_release(leases.id, leases.incarnation);
     leases.revoked = !answer.held;
   }
   if (leases.kind == LeaseKind::kView) {

@@ -391,9 +391,9 @@ NodeSession::Connection NodeSession::open_connection(const Deadline& wait, Failu
   NetworkPaths* const paths = connection.paths.get();
   if (paths == nullptr) connection.link = Link::open(next, wait, failure);
   while (paths != nullptr) {
-    const size_t way = paths->pick(path);
-    connection.link = open_on_path(*paths, way, next, wait, failure);
-    if (connection || failure->io != Io::kLost || !paths->fail(way, "no connection")) break;
+    const size_t picked = paths->pick(path);
+    connection.link = open_on_path(*paths, picked, next, wait, failure);
+    if (connection || failure->io != Io::kLost || !paths->fail(picked, "no connection")) break;
     wake_maintenance();
   }
   // If the unix socket's file was deleted during the session, send messages over TCP. Blocks still
@@ -499,7 +499,7 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   // A release without a reply could be lost when a path fails, so the maintenance thread sends it
   // and waits for the reply.
   if (tcp_paths() != nullptr) {
-    owe_release(lease, incarnation);
+    queue_release(lease, incarnation);
     return wake_maintenance();
   }
   if (!silent()) {
@@ -508,10 +508,10 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
                       {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
   }
-  owe_release(lease, incarnation);
+  queue_release(lease, incarnation);
 }
 
-void NodeSession::owe_abort(const Id& attempt, uint64_t incarnation) {
+void NodeSession::queue_abort(const Id& attempt, uint64_t incarnation) {
   pending_releases_.add({attempt, 0, incarnation});
   wake_maintenance();
 }
@@ -533,14 +533,14 @@ void NodeSession::send_counters(const Deadline& wait) {
     Exchange exchange(*this, wait);
     // Drop the counters if the session has reconnected to a server that is too old for them.
     if (wire_version() < 4) return true;
-    wire::CountersAdded tallied;
-    if (exchange.ok()) exchange.call(client_counters, &tallied, false);
+    wire::CountersAdded added;
+    if (exchange.ok()) exchange.call(client_counters, &added, false);
     return exchange.sent();
   });
 }
 
 bool NodeSession::send_pending_releases(const Deadline& wait) {
-  return pending_releases_.pay([&](const PendingReleases::PendingRelease& pending_release) {
+  return pending_releases_.flush([&](const PendingReleases::PendingRelease& pending_release) {
     if (pending_release.incarnation != incarnation_.load()) return true;
     wire::Released released;
     wire::PutDone done;
@@ -562,11 +562,11 @@ MaintenanceThread::State NodeSession::upkeep() {
   if (Io failed = Io::kDone; ensure_session(maintenance_wait(), &failed)) {
     paths_.leave_failed();
     paths_.probe_rdma();
-    const bool paid = send_pending_releases(default_wait());
+    const bool released = send_pending_releases(default_wait());
     // The timeout is capped, so that a frozen master cannot delay this thread's failover for long.
-    if (paid)
+    if (released)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
-    if (paid && populate() && !silent()) return MaintenanceThread::State::kIdle;
+    if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;
   }
   return silent() ? MaintenanceThread::State::kSilent : MaintenanceThread::State::kPending;
 }

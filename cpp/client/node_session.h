@@ -97,10 +97,10 @@ class NodeSession {
          uint64_t* incarnation = nullptr, Nanos* took = nullptr);
   // Releases a lease without waiting for a reply. A release that cannot be sent now is queued.
   void send_release(uint64_t lease, uint64_t incarnation);
-  void owe_release(uint64_t lease, uint64_t incarnation) {
+  void queue_release(uint64_t lease, uint64_t incarnation) {
     pending_releases_.add({{}, lease, incarnation});
   }
-  void owe_abort(const Id& attempt, uint64_t incarnation);
+  void queue_abort(const Id& attempt, uint64_t incarnation);
   // Queues client counters for sending. Set `cut_off` if a node was just unreachable, so that
   // missing blocks are attributed to that cause.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);

@@ -475,7 +475,7 @@ class TcpPath final : public DataPath {
     size_t items, workers = 1;
     // `paths` is null unless the transfer uses several network paths.
     std::shared_ptr<NetworkPaths> paths{};
-    std::vector<size_t> ways{};  // Each worker uses the path at its index.
+    std::vector<size_t> worker_paths{};  // Each worker uses the path at its index.
   };
   Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
@@ -489,7 +489,8 @@ class TcpPath final : public DataPath {
     const std::vector<size_t> near = paths ? paths->for_slices(flow) : std::vector<size_t>();
     if (near.size() < 2) return spread;
     spread.workers = std::max(spread.workers, worth(kPathBytesMin, near.size()));
-    for (size_t i = 0; i < spread.workers; ++i) spread.ways.push_back(near[i % near.size()]);
+    for (size_t i = 0; i < spread.workers; ++i)
+      spread.worker_paths.push_back(near[i % near.size()]);
     spread.paths = std::move(paths);
     return spread;
   }
@@ -504,10 +505,10 @@ class TcpPath final : public DataPath {
         if (first < end) work(first, end - first, std::nullopt);
       });
     }
-    Slicer slicer(*spread.paths, spread.flow, spread.ways, items, spread.bytes);
+    Slicer slicer(*spread.paths, spread.flow, spread.worker_paths, items, spread.bytes);
     client_.copier().for_sockets().run(shares, false, [&](size_t worker) {
       for (auto slice = slicer.next(worker); slice.count > 0; slice = slicer.next(worker))
-        work(slice.first, slice.count, spread.ways[worker]);
+        work(slice.first, slice.count, spread.worker_paths[worker]);
     });
   }
 

@@ -44,8 +44,8 @@ struct Round {
 // Splits a transfer into rounds. `sizes` has the size of each item's range, or zero to skip the
 // item.
 template <class PartBytes>
-std::vector<Round> plan_rounds(const std::vector<uint64_t>& sizes, ByteRange range, size_t paths,
-                               PartBytes&& part_bytes_of) {
+std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRange range,
+                                     size_t paths, PartBytes&& part_bytes_of) {
   const uint64_t share = std::reduce(sizes.begin(), sizes.end()) / (2 * std::max<size_t>(paths, 1));
   const uint64_t round_bytes =
       paths < 2 ? kStagingBufferBytes : std::clamp(share, kRoundBytesMin, kStagingBufferBytes);
@@ -189,8 +189,8 @@ class UcxPath final : public DataPath {
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
-    overlap(plan_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }), blocks,
-            limits, [&](std::span<const Round> rounds) {
+    overlap(split_into_rounds(sizes, range, paths, [&](size_t) { return grants.part_bytes; }),
+            blocks, limits, [&](std::span<const Round> rounds) {
               for (size_t i = 0; i < rounds.size() && failed.load() == Status::kOk; ++i) {
                 const Status status = write_round(routing, grants, rounds[i], blocks, own);
                 if (status != Status::kOk) failed.store(status);
@@ -220,18 +220,18 @@ class UcxPath final : public DataPath {
     Routing routing(session_, *remote_memory, Flow::kIn);
     std::atomic<Io> failed{Io::kDone};  // After one round has failed, the others are not tried.
     std::atomic<bool> revoked{false};
-    overlap(
-        plan_rounds(outcome.bytes, range, paths, [&](size_t i) { return items[i]->part_bytes; }),
-        blocks, limits, [&](std::span<const Round> rounds) {
-          bool unseen = false;
-          for (const Round& round : rounds) {
-            if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
-              unseen |=
-                  read_round(routing, leases, first, round, blocks, limits, &failed, &outcome);
-          }
-          if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
-            revoked.store(true);
-        });
+    overlap(split_into_rounds(outcome.bytes, range, paths,
+                              [&](size_t i) { return items[i]->part_bytes; }),
+            blocks, limits, [&](std::span<const Round> rounds) {
+              bool unseen = false;
+              for (const Round& round : rounds) {
+                if (round.offset == 0 || outcome.statuses[round.first] == Status::kOk)
+                  unseen |=
+                      read_round(routing, leases, first, round, blocks, limits, &failed, &outcome);
+              }
+              if (!verify_at_node(leases, first, rounds[0], unseen, blocks, limits, &outcome))
+                revoked.store(true);
+            });
     outcome.revoked = revoked.load();
     return outcome;
   }

@@ -1,5 +1,5 @@
 // PendingReleases queues the lease releases and put aborts that a client has yet to send to a node.
-// Threads: all methods are thread-safe, but only one thread may be in pay() at a time.
+// Threads: all methods are thread-safe, but only one thread may be in flush() at a time.
 #pragma once
 
 #include <functional>
@@ -22,7 +22,7 @@ class PendingReleases {
     pending_releases_.push_back(pending_release);
   }
   // Calls `send` for each entry until a call fails. Returns whether the queue is now empty.
-  bool pay(const std::function<bool(const PendingRelease&)>& send) {
+  bool flush(const std::function<bool(const PendingRelease&)>& send) {
     std::unique_lock lock(mutex_);
     while (!pending_releases_.empty()) {
       // The index stays valid without the lock, because other threads only append.

@@ -289,8 +289,8 @@ std::string RemoteMemory::lanes() const {
 }
 
 std::vector<wire::Ping> RemoteMemory::take_updates() {
-  std::vector<wire::Ping> news;
-  if (nics_.front().name.empty()) return news;
+  std::vector<wire::Ping> updates;
+  if (nics_.front().name.empty()) return updates;
   const std::lock_guard lock(mutex_);
   const std::vector<PathReport> reports = paths_.report();
   const std::vector<size_t> failed = paths_.take_unreported();
@@ -304,9 +304,9 @@ std::vector<wire::Ping> RemoteMemory::take_updates() {
     ping.sent_bytes = now.sent_bytes - std::exchange(pair.reported_sent, now.sent_bytes);
     ping.received_bytes =
         now.received_bytes - std::exchange(pair.reported_received, now.received_bytes);
-    if (ping.failed || ping.sent_bytes + ping.received_bytes > 0) news.push_back(ping);
+    if (ping.failed || ping.sent_bytes + ping.received_bytes > 0) updates.push_back(ping);
   }
-  return news;
+  return updates;
 }
 
 // ---- moving bytes ------------------------------------------------------------------------------

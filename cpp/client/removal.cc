@@ -29,9 +29,9 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   for (size_t i = 0; i < targets_.size(); ++i) {
     const MemberList::Node& node = targets_[i];
     const Answer& answer = answers[i];
-    const bool can_be_owed = list_.stores_removals && node.version >= 4;
+    const bool can_defer = list_.stores_removals && node.version >= 4;
     const bool done = answer.result == Answer::kApplied || (answer.is_dead() && !node.keeps);
-    if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_be_owed)) {
+    if (done || kind_ == Kind::kUnpin || (answer.is_dead() && can_defer)) {
       if (answer.result == Answer::kApplied) applied_at_ += node.epoch;
       reached_[node.epoch] = answer.member_records;
       if (!done && list_.defers) away_.emplace(node.epoch, node.address);
@@ -42,10 +42,10 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     names += (names.empty() ? "" : ", ") + node.address;
     // A retry can help if the node is stopping or marking its disks stale, or if its replacement is
     // joining.
-    may_come = may_come && (can_be_owed || answer.result == Answer::kOtherProcess);
-    remedy = can_be_owed ? "; call again after 30 s, and check the network from this host if "
-                           "kvstore stat shows the node as healthy"
-                         : "; run kvstore forget for a node that is gone for good";
+    may_come = may_come && (can_defer || answer.result == Answer::kOtherProcess);
+    remedy = can_defer ? "; call again after 30 s, and check the network from this host if "
+                         "kvstore stat shows the node as healthy"
+                       : "; run kvstore forget for a node that is gone for good";
   }
   step_ = Step::kList;
   if (missing.empty() && not_journaled.empty()) return;

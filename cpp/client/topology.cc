@@ -124,11 +124,11 @@ Nearness Home::nearness(const std::string& nic) const {
   if (device.empty()) device = device_of(root + "/sys/class/infiniband/" + name);
   if (device.empty()) return {};
   std::error_code failed;
-  const fs::path card =
+  const fs::path gpu_device =
       gpu.empty() ? "" : fs::canonical(root + "/sys/bus/pci/devices/" + gpu, failed);
-  if (const auto near = by_topology_file(card, device)) return *near;
-  if (const auto near = by_sysfs(card, device)) return *near;
-  const int socket = card.empty() ? own_socket(root) : numa_node_of(card);
+  if (const auto near = by_topology_file(gpu_device, device)) return *near;
+  if (const auto near = by_sysfs(gpu_device, device)) return *near;
+  const int socket = gpu_device.empty() ? own_socket(root) : numa_node_of(gpu_device);
   return {socket >= 0 && socket == numa_node_of(device) ? By::kSocket : By::kNothing};
 }
 

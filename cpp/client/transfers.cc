@@ -66,14 +66,14 @@ std::shared_ptr<Transfer> Transfers::take_next(Queue& queue, Nanos* again) {
   const Nanos now = monotonic_now();
   std::unordered_set<uint64_t> unfinished;
   const auto must_wait = [&](const std::shared_ptr<Transfer>& transfer) {
-    if (transfer->chain.head == 0) return false;
+    if (transfer->chain.prefix == 0) return false;
     const auto leads = [&](const auto& other) {
       const Nanos until = other->started + timing.call.save_order;
-      if (other->chain.end != transfer->chain.head || until <= now) return false;
+      if (other->chain.end != transfer->chain.prefix || until <= now) return false;
       *again = std::min(*again, until);
       return true;
     };
-    if (!unfinished.contains(transfer->chain.head) && std::ranges::none_of(running_, leads))
+    if (!unfinished.contains(transfer->chain.prefix) && std::ranges::none_of(running_, leads))
       return false;
     unfinished.insert(transfer->chain.end);
     return true;

@@ -43,7 +43,7 @@ struct Transfer {
   // a running save waits briefly for it, so that the prefix is already registered
   // (node/registered_prefixes.h).
   struct Ids {
-    uint64_t head = 0, end = 0;
+    uint64_t prefix = 0, end = 0;
   } chain;
   bool urgent = false;  // Transfers::mutex_ guards this flag.
   Nanos submitted = 0, started = 0;

@@ -98,10 +98,10 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
     std::vector<uint16_t>& writers = all.emplace_back().sizes;
     writers.resize(chain_blocks / group.step);
-    const bool is_tail = !is_first && group.reach > 0;
+    const bool is_suffix = !is_first && group.reach > 0;
     const size_t first =
-        is_tail ? (reached - std::min<size_t>(reached, group.reach)) / group.step : 0;
-    const size_t end = is_tail ? reached / group.step : writers.size();
+        is_suffix ? (reached - std::min<size_t>(reached, group.reach)) / group.step : 0;
+    const size_t end = is_suffix ? reached / group.step : writers.size();
     find(group, first, std::span(writers).subspan(first, end - first), is_prefix);
     if (!is_first) continue;
     const auto gap = std::ranges::find(writers, 0);
