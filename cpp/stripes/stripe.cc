@@ -3,7 +3,8 @@
 namespace kvstore {
 namespace {
 
-// Keeps a stripe's sequence odd while it lives, so that Stripes::peek() discards what it saw.
+// This scope guard keeps a stripe's seqlock counter odd while the index changes, so that a
+// concurrent Stripes::peek() discards its result.
 class IndexChange {
  public:
   explicit IndexChange(std::atomic<uint32_t>& sequence) : sequence_(sequence) {
@@ -61,7 +62,8 @@ void Stripe::insert(uint64_t hashed, uint32_t id) {
   ++num_indexed_;
 }
 
-// It shifts the following words back and leaves no marker, so an old index is as quick as a new one.
+// Erasing shifts the following index words back instead of leaving a tombstone, so lookups do not
+// slow down over time.
 void Stripe::erase(uint32_t id) {
   const int64_t at = probe(hash(id), [&](uint32_t other) { return other == id; });
   require(at >= 0, "an entry leaves the table once");
@@ -101,7 +103,7 @@ std::string Stripe::audit() const {
 Stripes::Stripes(const Segment& segment, uint64_t seed)
     : seed_(seed), stripes_(std::make_unique<std::optional<Stripe>[]>(kStripes)) {
   for (uint32_t i = 0; i < kStripes; ++i) stripes_[i].emplace(i, seed, segment, slabs_);
-  slabs_.allocate(64);  // A node that has no memory for the first slab does not start.
+  slabs_.allocate(64);  // Allocating the first slab now makes a lack of memory fail at startup.
 }
 
 void Stripes::prefetch_index(uint64_t hashed) const {
@@ -110,7 +112,7 @@ void Stripes::prefetch_index(uint64_t hashed) const {
   });
 }
 
-// The entry that a lookup compares first is nearly always the right one.
+// Prefetches only the first candidate entry for a hash, which is nearly always the match.
 void Stripes::prefetch_entry(uint64_t hashed) const {
   const Stripe& stripe = at(number_of(hashed));
   stripe.probe(hashed, [&](uint32_t id) {

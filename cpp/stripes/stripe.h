@@ -1,10 +1,11 @@
-// The entries of the blocks in DRAM and their hash index, cut into kStripes stripes by key.
+// The hash table of the blocks in DRAM is split by key into kStripes *stripes*, each with its own
+// mutex, entries and index.
 //
-// A stripe's mutex guards its entries and what every other class keeps for that stripe, so a block
-// that moves between tiers is always in one of them. Types enforce this: only a LockedStripe leads
-// to a Stripe or into a PerStripe, and a function that needs the lock takes one.
-// Threads: any. A thread holds one stripe at a time; the mutexes of the pool, the namespaces, the
-//   quotas and the tier are taken inside it.
+// A stripe's mutex also guards the state that other classes keep for that stripe, so a block that
+// moves between tiers is always visible in one of them. The types enforce the locking: a Stripe or
+// PerStripe is accessible only through a LockedStripe, and functions that need the lock take one.
+// Threads: any. A thread locks one stripe at a time, and may take the mutexes of the pool, the
+//   namespaces, the quotas and the tier while it holds that lock.
 #pragma once
 
 #include <algorithm>
@@ -18,20 +19,23 @@
 
 namespace kvstore {
 
-inline constexpr uint32_t kNotHere = UINT32_MAX;  // in place of an entry's id
+// Lookups return kNotHere instead of an entry id if the block is not found.
+inline constexpr uint32_t kNotHere = UINT32_MAX;
 
-// Ends the process at a broken invariant, since going on could free memory under a reader.
+// Aborts the process if an invariant is broken, since continuing could free memory that a client is
+// still reading.
 inline void require(bool holds, const char* rule) {
   if (holds) return;
   fprintf(stderr, "kvstore: table invariant broken: %s\n", rule);
   abort();
 }
 
-// A key in a namespace. Stripes::name() makes it for the length of a call.
+// Identifies a block by key and namespace. A BlockName only references the key, so it must not
+// outlive the call that created it with Stripes::name().
 struct BlockName {
   const BlockKey& key;
   const Namespace& space;
-  uint64_t hash;  // of the key alone, which may be the same in two namespaces
+  uint64_t hash;  // The hash covers only the key, so it can be equal in two namespaces.
   uint64_t fingerprint() const { return (hash ^ (uint64_t{space.id} + 1)) * 0x9E3779B97F4A7C15ULL; }
 };
 
@@ -39,10 +43,10 @@ struct Entry {
   BlockKey key;
   union {
     uint32_t one_part;
-    uint32_t* many_parts;  // owned; num_parts > 1
+    uint32_t* many_parts;  // The entry owns this checksum array, which is used if num_parts > 1.
   };
   SlotId slot;
-  uint32_t layout;  // namespace and, in the low bits, the size of parts
+  uint32_t layout;  // The high bits hold the NamespaceId, and the low bits the PartSizeId.
   uint32_t version;
   uint32_t num_leases;
   uint32_t num_parts;
@@ -50,18 +54,21 @@ struct Entry {
   uint8_t flags;
   SizeClass size_class;
 
-  static constexpr uint8_t kInUse = 1;       // It is not on the list of vacant entries.
-  static constexpr uint8_t kDoomed = 2;      // It has left the index, and waits for its last lease.
-  static constexpr uint8_t kParked = 4;      // The policy has dropped it until it is idle again.
-  static constexpr uint8_t kKept = 8;        // It has a pin that belongs to no session.
-  static constexpr uint8_t kUsedAgain = 16;  // It was used after its put.
-  static constexpr uint8_t kHotCopy = 32;    // It came as a further replica of a hot block.
-  static constexpr uint8_t kUnread = 64;     // No client has read it since its promotion.
+  static constexpr uint8_t kInUse = 1;  // The entry is allocated, not on the free list.
+  // The block has left the index, and is freed when its last lease ends.
+  static constexpr uint8_t kDoomed = 2;
+  // The block is off the eviction lists while it is leased or pinned.
+  static constexpr uint8_t kParked = 4;
+  static constexpr uint8_t kKept = 8;  // The block has a persistent pin, which no session owns.
+  static constexpr uint8_t kUsedAgain = 16;  // The block was accessed after its put.
+  static constexpr uint8_t kHotCopy = 32;    // The block is an extra replica of a hot block.
+  // No client has read the block since its promotion from the SSD.
+  static constexpr uint8_t kUnread = 64;
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }
-  // Set and compared word by word, since a reader without the lock may look while the entry gets
-  // its next name; what it then sees is thrown away.
+  // The key is written and compared in atomic words, because the lock-free Stripes::peek() may read
+  // an entry while it is being reused for another block. peek() then discards its result.
   void set_name(const BlockKey& named, uint32_t with_layout, uint32_t with_version) {
     for (size_t at = 0; at < kKeyBytes; at += 8)
       word_at(at).store(load(named, at), std::memory_order_relaxed);
@@ -105,7 +112,8 @@ struct Entry {
   }
 };
 
-// Zeroed memory for entries and indexes, in whole cache lines. It is freed only at the end.
+// Slabs allocates zeroed memory for entries and indexes, in whole cache lines. Only the destructor
+// frees memory.
 class Slabs {
  public:
   uint8_t* allocate(size_t bytes) {
@@ -119,26 +127,27 @@ class Slabs {
   }
 
  private:
-  std::mutex mutex_;  // It guards the rest.
+  std::mutex mutex_;  // Guards the members below.
   std::vector<std::unique_ptr<PrivateSlab>> slabs_;
-  size_t used_ = 0;  // of the last one
+  size_t used_ = 0;  // Counts the allocated bytes of the last slab.
 };
 
-// An array that grows, and may be read without the lock by whoever can live with old contents: the
-// arrays it has outgrown stay, half as much memory again.
+// GrowingArray can be read without a lock by callers that tolerate stale contents. Outgrown arrays
+// are never freed, so with doubling they take up to half of the total memory.
 template <class T>
 class GrowingArray {
  public:
   uint32_t size() const { return arrays_.empty() ? 0 : arrays_.back()->size; }
   T operator[](uint32_t at) const { return word(at).load(std::memory_order_relaxed); }
   void set(uint32_t at, T value) { word(at).store(value, std::memory_order_release); }
-  // Calls use(words, their number) with one array, whatever the writer does meanwhile.
+  // Calls use(words, size) on the current array, which stays valid even if a writer replaces it.
   template <class Use>
   void peek(Use&& use) const {
     const Array* const array = current_.load(std::memory_order_acquire);
     if (array != nullptr) use(array->words, array->size);
   }
-  // REQUIRES (as set): the lock. `keep`: starts with the old contents. Returns those.
+  // Switches to a new array of `size` elements, and returns the old one. `keep` copies the old
+  // contents. REQUIRES: the stripe is locked, as for set().
   std::span<const std::atomic<T>> grow(Slabs& slabs, uint32_t size, T fill, bool keep) {
     const Array* const last = current_.load(std::memory_order_relaxed);
     std::span<const std::atomic<T>> old;
@@ -156,7 +165,7 @@ class GrowingArray {
  private:
   struct Array {
     uint32_t size;
-    std::atomic<T>* words;  // in the slabs
+    std::atomic<T>* words;  // The Slabs allocator owns this memory.
   };
   std::atomic<T>& word(uint32_t at) const {
     return current_.load(std::memory_order_acquire)->words[at];
@@ -171,10 +180,11 @@ class alignas(64) Stripe {
       : number(its_number), seed_(seed), segment_(segment), slabs_(slabs) {}
   ~Stripe();
   const uint32_t number;
-  std::vector<uint8_t> replicas;  // wanted in the cluster, by id
+  std::vector<uint8_t> replicas;  // Holds each block's target replica count, by entry id.
 
   uint32_t num_ids() const { return num_ids_; }
-  uint64_t num_lookups() const { return num_lookups_; }  // under its lock; tests count costs by it
+  // Returns the number of locked lookups, which tests use to measure the cost of a call.
+  uint64_t num_lookups() const { return num_lookups_; }
   Entry& entry(uint32_t id) const { return chunks_[id / kChunk][id % kChunk]; }
   EntryRef ref(uint32_t id) const { return number << kEntryBits | id; }
   const SlotHeader& header(uint32_t id) const { return segment_.header(entry(id).slot); }
@@ -185,7 +195,7 @@ class alignas(64) Stripe {
       if (entry(id).live()) visit(id, entry(id));
     }
   }
-  // Returns the first id with this hash that `equal` accepts, or kNotHere.
+  // Returns the first entry id with this hash for which equal(id) is true, or kNotHere.
   uint32_t find_if(uint64_t hashed, auto&& equal) const {
     ++num_lookups_;
     const int64_t at = probe(hashed, equal);
@@ -196,12 +206,14 @@ class alignas(64) Stripe {
       return entry(id).key == name.key && entry(id).name_space() == name.space.id;
     });
   }
-  uint32_t find(const BlockName& name) const {  // It ignores what a clear has not swept yet.
+  // Returns the block's entry id, or kNotHere. Entries left over from before a clear are ignored.
+  uint32_t find(const BlockName& name) const {
     const uint32_t id = find_any_version(name);
     return id != kNotHere && entry(id).version == name.space.version.load() ? id : kNotHere;
   }
 
-  // An entry's life: add → insert → erase → free. add() also makes the room that insert() needs.
+  // An entry goes through add(), insert(), erase() and free(), in that order. add() also grows the
+  // index, so that insert() never allocates.
   uint32_t add();
   void set_text(uint32_t id, std::string text) { texts_.emplace(id, std::move(text)); }
   void insert(uint64_t hashed, uint32_t id);
@@ -212,10 +224,12 @@ class alignas(64) Stripe {
  private:
   friend class Stripes;
   static_assert(sizeof(Entry) == 64, "one cache line an entry");
-  static constexpr uint32_t kChunk = 256;  // entries; they never move
+  // Entries are allocated in chunks of this many, and never move.
+  static constexpr uint32_t kChunk = 256;
   static constexpr uint32_t kEmpty = UINT32_MAX;
   static uint32_t tag_of(uint64_t hash) { return static_cast<uint32_t>(hash >> 56) << kEntryBits; }
-  int64_t probe(uint64_t hashed, auto&& equal) const {  // Returns a position in index_, or -1.
+  // Returns the position in index_ of the matching entry, or -1.
+  int64_t probe(uint64_t hashed, auto&& equal) const {
     int64_t found = -1;
     index_.peek([&](const std::atomic<uint32_t>* words, uint32_t size) {
       const uint32_t mask = size - 1;
@@ -235,9 +249,10 @@ class alignas(64) Stripe {
   const Segment& segment_;
   Slabs& slabs_;
   GrowingArray<Entry*> chunks_;
-  // Open addressing, with 8 bits of the hash beside 24 of the id: most misses cost one cache line.
+  // The index uses open addressing. Each word packs 8 bits of the hash with a 24-bit entry id, so
+  // most misses read only one cache line.
   GrowingArray<uint32_t> index_;
-  std::atomic<uint32_t> sequence_{0};  // It is odd while index_ changes.
+  std::atomic<uint32_t> sequence_{0};  // This seqlock counter is odd while index_ changes.
   uint32_t num_indexed_ = 0, num_ids_ = 0;
   mutable uint64_t num_lookups_ = 0;
   std::vector<uint32_t> vacant_;
@@ -248,12 +263,14 @@ class alignas(64) Stripe {
 class LockedStripe {
  public:
   Stripe* operator->() const { return stripe_; }
-  void without_lock(auto&& work) {  // Entries without a lease may change meanwhile.
+  // Runs `work` with the stripe unlocked. Entries that are not leased may change meanwhile.
+  void without_lock(auto&& work) {
     lock_.unlock();
     work();
     lock_.lock();
   }
-  // A scan calls this between its steps. Whoever waits for the lock needs time to wake.
+  // Briefly unlocks the stripe during a long scan. The sleep gives a waiting thread time to wake up
+  // and take the lock.
   void pause() {
     without_lock([] { std::this_thread::sleep_for(std::chrono::microseconds(20)); });
   }
@@ -267,10 +284,10 @@ class LockedStripe {
 
 struct LockedEntry {
   LockedStripe stripe;
-  uint32_t id;  // or kNotHere
+  uint32_t id;  // The id is kNotHere if the block was not found.
 };
 
-// What a class keeps for each stripe, under that stripe's lock.
+// PerStripe holds one T for each stripe, accessible only while that stripe is locked.
 template <class T>
 class PerStripe {
  public:
@@ -291,8 +308,8 @@ class PerStripe {
 class Stripes {
  public:
   Stripes(const Segment& segment, uint64_t seed);
-  // The hash is seeded and covers all words: a caller may choose keys, and those of sibling ranks
-  // differ only in the last four bytes.
+  // The hash is seeded because clients can choose their keys. It covers the whole key because the
+  // keys of a block's tensor-parallel shards differ only in the last four bytes.
   uint64_t hash(const BlockKey& key) const { return hash_key(key, seed_); }
   BlockName name(const BlockKey& key, const Namespace& space) const {
     return {key, space, hash(key)};
@@ -312,7 +329,7 @@ class Stripes {
     for (uint32_t number = 0; number < kStripes; ++number) visit(lock_number(number));
   }
 
-  // Calls visit(stripe, id) for the live entries of a stripe, and releases its lock now and then.
+  // Calls visit(stripe, id) for each live entry of a stripe, releasing the lock periodically.
   void scan(uint32_t number, auto&& visit) const {
     constexpr uint32_t kStep = 1024;
     LockedStripe stripe = lock_number(number);
@@ -322,8 +339,11 @@ class Stripes {
     }
   }
 
-  // Returns without the lock the block's entry in DRAM or kNoEntry, and nothing if the index changed
-  // meanwhile. Locking took half of a match's time.
+  // Looks up a block in DRAM without locking, since locking took half the time of a prefix match.
+  // Returns the entry, kNoEntry for a miss, or nullopt if the lookup raced with a writer:
+  //   1. The reader loads sequence_, which is 4, and starts to probe.
+  //   2. A writer sets it to 5, erases an entry and shifts its neighbours, and sets it to 6.
+  //   3. The reader now sees 6 and returns nullopt. Its caller retries under the lock.
   std::optional<EntryRef> peek(const BlockName& name) const {
     const Stripe& stripe = at(number_of(name.hash));
     const uint32_t version = name.space.version.load();
@@ -337,11 +357,13 @@ class Stripes {
     if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
     return found;
   }
-  // Calls use(i, name of key i) for each key until it returns false, and prefetches what the next
-  // keys will read. Without that, 256 of a million keys wait for memory a third of their time.
+  // Calls use(i, name) for each key until it returns false, and prefetches the entries of upcoming
+  // keys. Without prefetching, a lookup of 256 keys in a table of a million spends a third of its
+  // time on CPU cache misses.
   void for_keys(std::span<const BlockKey> keys, const Namespace& space, auto&& use) const {
     constexpr size_t kAhead = 2 * kPrefetchAhead;
-    std::array<uint64_t, kAhead> hashes;  // of keys[i - kAhead, i)
+    // This ring buffer holds the hashes of the last kAhead keys.
+    std::array<uint64_t, kAhead> hashes;
     const size_t count = keys.size();
     for (size_t i = 0; i < count + kAhead; ++i) {
       if (i >= kPrefetchAhead && i - kPrefetchAhead < count)
@@ -359,7 +381,8 @@ class Stripes {
 
   Slabs slabs_;
   const uint64_t seed_;
-  const std::unique_ptr<std::optional<Stripe>[]> stripes_;  // Each is always there.
+  // Every element has a value; std::optional only defers the construction.
+  const std::unique_ptr<std::optional<Stripe>[]> stripes_;
 };
 
 }  // namespace kvstore

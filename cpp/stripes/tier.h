@@ -1,9 +1,12 @@
-// A tier below DRAM. It stores bytes and records, and need not find them by key: TierIndex does.
+// Tier is the interface of the storage below DRAM, normally SSDs. A tier stores blocks and their
+// metadata records at locations that it chooses; TierIndex maps keys to those locations.
 //
-//   demote: admits → reserve → the evictor copies → commit | abort      promote: find → read
+//   demote:   admits → reserve → the evictor copies → commit | abort
+//   promote:  find → read
 //
-// Threads: any. Most calls come under a stripe's lock, so only read() may wait for a device, and a
-//   tier calls TierIndex only from its own thread and without its own locks.
+// Threads: any. Most calls are made under a stripe's lock, so of the calls on blocks only read()
+//   may wait for a device. A tier calls TierIndex only from its own thread, with none of its own
+//   locks held.
 #pragma once
 
 #include <functional>
@@ -17,27 +20,29 @@ namespace kvstore {
 
 class TierIndex;
 
-// The place of a block in a tier. It is never used for another block.
+// A TierRef locates a block in a tier. The same value is never reused for another block.
 struct TierRef {
-  uint64_t generation = 0;  // It is at least that of every block written before.
+  uint64_t generation = 0;  // A block written later never has a smaller generation.
   uint64_t place = 0;
   bool operator==(const TierRef&) const = default;
 };
 
 struct TierBlock {
   TierRef ref;
-  uint32_t offset = 0;  // for the tier's own use in read()
+  uint32_t offset = 0;  // Only the tier's read() interprets the offset.
   BlockRecord record;
-  bool readable = true;  // Its device is online.
+  bool readable = true;  // False while the block's disk is offline.
   EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
 struct TierStatus {
   bool online = false;
-  uint64_t catch_ups = 0;  // It grows whenever behind() may have ended.
-  Stamp next_victim = 0;   // the last use of what it evicts next
+  // This counter increases whenever the tier may have cleared its write backlog.
+  uint64_t catch_ups = 0;
+  Stamp next_victim = 0;  // Holds the last-access time of the block that the tier evicts next.
   bool admits_all = true;
-  bool has_budget = false;  // Then its free space takes no blocks at the speed at which they come.
+  // True if a write budget throttles the tier, which may then refuse blocks despite free space.
+  bool has_budget = false;
 };
 
 struct TierUsage {
@@ -48,62 +53,79 @@ struct TierUsage {
 class Tier {
  public:
   virtual ~Tier() = default;
-  // Starts the background work, which the most derived destructor must end first, since the index
-  // calls the tier back. It evicts by TierIndex::lose(), and calls `wake_evictor` when it may have caught up and `room_freed` after it has made room.
   using Callback = std::function<void()>;
+  // Starts the tier's background work, which evicts through TierIndex::lose(). The tier calls
+  // `wake_evictor` when its write backlog may have cleared, and `room_freed` after freeing space.
+  // The most derived destructor must stop this work first, since the index calls back into the
+  // tier.
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
-  virtual bool admits(uint64_t fingerprint, bool reused) = 0;  // `reused`: after its put
+  // Returns whether the tier accepts the block. `reused` means it was accessed after its put.
+  virtual bool admits(uint64_t fingerprint, bool reused) = 0;
   struct Room {
     TierRef ref;
-    std::span<uint8_t> memory;  // It is empty if there is no room.
+    std::span<uint8_t> memory;  // The span is empty if the tier has no space.
     std::shared_ptr<void> owner;
-    bool later = false;  // There will be room when the tier has caught up.
+    bool later = false;  // True if space will be available once the tier's pending writes finish.
   };
   virtual Room reserve(uint64_t length, const Namespace& space, bool caller_waits) = 0;
-  // Without memory for the record it aborts, and returns false.
+  // Commits reserved space. If the record cannot be allocated, cancels the reservation and returns
+  // false.
   virtual bool commit(TierRef ref, BlockRecord record) = 0;
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
-  // Says whether `ref` is this key in the namespace's current version.
+  // Returns whether `ref` holds this key in the namespace's current version, and if so whether its
+  // disk is online.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
-  // As find(), but the record may lack its checksums.
+  // Works like find(), but may omit the record's checksums.
   virtual std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const {
     return find(ref, only);
   }
-  // Raises the record's stamp and replicas, and returns what they were.
+  // Raises the block's last-access time and target replica count, and returns the old values.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;
-  // A tier that follows the adaptive policy's plan evicts first what that does not want.
+  // follow() and classify() pass on the adaptive policy's eviction plan and its per-block hints. A
+  // tier may ignore both.
   virtual void follow(const PlanTerms&) {}
   virtual void classify(TierRef, EvictionClass) {}
-  virtual void protect(TierRef) {}  // A put has named it, so it has a grace.
+  // Shields a block from eviction for a short time, because a put has just referred to it.
+  virtual void protect(TierRef) {}
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
-  // Says whether a block that the tier has named for eviction is still to go; a use may spare it.
+  // Returns whether a block chosen for eviction should still be evicted. An access in the meantime
+  // may have spared it.
   virtual bool evicts(TierRef) const { return true; }
-  // Returns the block's length, or 0. `persisted`: a restart knows already that the block is gone.
+  // Erases a block and returns its length, or 0 if it was absent. `persisted` means that the
+  // erasure needs no journal entry to survive a restart.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
-  virtual TierStatus status() const = 0;    // It must not wait: the node's own mutex may be held.
-  virtual bool behind() const = 0;          // reserve() has no room now, but will have.
-  virtual uint64_t free_bytes() const = 0;  // that it takes before it evicts
-  virtual std::string audit(uint64_t num_indexed) const = 0;  // Describes a contradiction, if any.
+  // status() must not block, because the caller may hold the node's mutex.
+  virtual TierStatus status() const = 0;
+  // Returns true if reserve() has no space until pending writes finish.
+  virtual bool behind() const = 0;
+  // Returns how many more bytes the tier can store before it must evict.
+  virtual uint64_t free_bytes() const = 0;
+  // Describes the first broken invariant, or returns an empty string.
+  virtual std::string audit(uint64_t num_indexed) const = 0;
   virtual TierUsage usage() const { return {}; }
 
   // ---- for a tier that outlives a restart
-  virtual std::vector<uint64_t> ids() const { return {}; }  // of its devices; none is zero
-  // These tell the masters of a cluster whether a device is an outdated copy (values/disk_history.h).
+  // Returns a nonzero id for each of the tier's disks.
+  virtual std::vector<uint64_t> ids() const { return {}; }
+  // Each disk records which runs of the node have used it, so that the masters can recognise an
+  // outdated copy of a disk (values/disk_history.h).
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  virtual void remember_membership(uint64_t) {}  // The next process finds this id in its histories.
+  // Stores the id of the cluster's membership on disk. histories() returns it after a restart.
+  virtual void remember_membership(uint64_t) {}
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
-  // Waits until a restart cannot undo what was erased. Returns false at the deadline.
+  // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // In a cluster it starts offline, since its blocks may have been removed elsewhere. Some time
-  // after release(), its blocks are in the change log and its pins are restored.
+  // Brings the tier online. In a cluster a tier starts offline, because its blocks may have been
+  // removed while the node was down. After this call, the tier reports its blocks to the change log
+  // and restores their pins in the background.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };
