@@ -6,17 +6,21 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
-constexpr double kPriorTurns = 4;  // A class with fewer leans on its neighbours.
-// What was learned fades over this many turns, or over as many as the cache holds.
+// A class with fewer prompts than this takes its estimate mostly from similar classes.
+constexpr double kPriorTurns = 4;
+// The learned statistics have a half-life of this many prompts, or of as many prompts as the cache
+// holds if that is more.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
-// A prefix from which so many chains branch, such as a system prompt, says nothing about one of them.
+// A prefix with this many branches, such as a system prompt, gets a class of its own, because its
+// reuse says nothing about any single conversation.
 constexpr uint32_t kSharedChildren = 3;
 constexpr ReuseModel::Class kSharedClass = ReuseModel::kClasses - 2;
 
 }  // namespace
 
-// Ends waits in the model. Neighbours in a chain have the same one, and are counted together.
+// Batches the calls to ReuseModel::end_wait(). Adjacent blocks of a prompt usually have the same
+// class and last-access time, so one call covers them all.
 class AdaptivePolicy::Waits {
  public:
   Waits(ReuseModel& model, Ticks now) : model_(model), now_(now) {}
@@ -39,7 +43,8 @@ class AdaptivePolicy::Waits {
   int64_t blocks_ = 0;
 };
 
-// Both scales are logarithmic, so neither the traffic's pace nor the size of blocks matters.
+// Classifies a prompt by the pause before it and the number of blocks it added. Both scales are
+// logarithmic, so the classes suit any request rate and block size.
 AdaptivePolicy::Class AdaptivePolicy::Turn::class_of() const {
   constexpr unsigned kSizes = ReuseModel::kGroupClasses, kPauses = 20;
   const bool follows = seen > 1 && seen + 1 >= added;
@@ -110,7 +115,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// A prompt that goes on with a turn names its head again, which is no reuse.
+// When a prompt arrives in several pieces, each piece repeats the prefix. That repetition does not
+// count as reuse.
 void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
                          bool needs_tail) {
   now_ = now;
@@ -143,9 +149,10 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }
 
-// Gives the blocks of a prompt their turn's class.
+// Assigns the prompt's class to its blocks, and starts timing the wait for their next access.
 void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
-  // The links come first and from the tail on, so that no inner block is queued as a leaf.
+  // Parent links are set first, from the last block backwards, so that no inner block is queued as
+  // a leaf.
   for (size_t depth = chain.size(); depth-- > 0;)
     set_parent(chain[depth].id, depth == 0 ? kNoBlock : chain[depth - 1].id);
   size_t num_shared = chain.size();
@@ -185,9 +192,9 @@ void AdaptivePolicy::train() {
   new_turns_ = new_blocks_ = new_evictions_ = 0;
 }
 
-// ---- grace -------------------------------------------------------------------------------------
+// ---- grace periods ------------------------------------------------------------------------------
 
-// The block's ancestors are no leaves, and so share its grace.
+// Starts a grace period for the block. Only leaves are evicted, so its prefix is protected too.
 void AdaptivePolicy::protect(BlockId id, size_t added) {
   change(id, [](Block& one) { one.in_grace = true; });
   if (std::exchange(protected_[id], grace_.next()) != grace_.next()) grace_.hold(grace_.next(), id);
@@ -202,9 +209,10 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
   change(id, [](Block& one) { one.in_grace = false; });
 }
 
-// ---- who goes ----------------------------------------------------------------------------------
+// ---- victim selection ---------------------------------------------------------------------------
 
-// Small additions to long chains can put all blocks in grace. The oldest graces then end early.
+// Small additions to long prompts can leave every block protected by a grace period. The oldest
+// grace periods then end early, until there is a victim.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&

@@ -1,15 +1,17 @@
-// The order of the policy "adaptive": by learned hit density. plan.h feeds it, and acts on it.
+// AdaptivePolicy chooses eviction victims by learned hit density: the hits that a block is expected
+// to get per unit of time in the cache (reuse_model.h). Plan (plan.h) feeds it prompts and acts on
+// its choices.
 //
-// Prompts name whole chains, so its blocks form trees, and only a leaf is a victim: tails go before
-// heads. The victim is the leaf that promises the fewest hits (reuse_model.h), which may be that of
-// a new prompt whose grace has ended (grace.h). Of each class only the oldest and the newest leaf
-// are compared. A model with windows or states has no hit without a prompt's tail, so the rest of
-// such a prompt goes next.
+// The blocks form prefix trees, and only leaves are evicted, so a suffix goes before its prefix.
+// The victim is the leaf with the lowest density, which may belong to a new prompt once its grace
+// period has ended (grace.h). Only the oldest and the newest leaf of each class are compared. A
+// model with sliding windows or recurrent states gets no hit without a prompt's last blocks, so
+// once those are evicted, the rest of that prompt follows.
 //
-// A *turn* is one prompt, which may be named in several pieces. A block's class is that of its last
-// turn: the pause before it, and the number of blocks that it added. Evicted blocks go on teaching
-// the model as ghosts.
-// Threads: one at a time. It reads no clock.
+// A *turn* is one prompt, which may arrive in several pieces. A block's class depends on its last
+// turn: the pause before that turn, and the number of blocks that it added. Evicted blocks leave
+// ghost entries (ghosts.h), so that the model still learns from their reuse.
+// Threads: one at a time. The class reads no clock.
 #pragma once
 
 #include <map>
@@ -25,39 +27,44 @@ namespace kvstore {
 class AdaptivePolicy {
  public:
   using BlockId = uint32_t;  // The caller numbers the blocks from zero.
-  using Share = uint16_t;    // Victims are chosen among the blocks of one.
+  // A Share identifies a partition of the cache. Victims are chosen within one partition.
+  using Share = uint16_t;
   static constexpr BlockId kNoBlock = UINT32_MAX;
   struct Link {
     BlockId id = kNoBlock;
-    uint64_t name = 0;  // a hash of its key
-    // What use() has found: whether it had the block, and the last use that it knew of.
+    uint64_t name = 0;  // The name is a hash of the block's key.
+    // use() fills in these two fields: whether the block was retained before the call, and its
+    // previous access time, if known.
     bool was_kept = false;
     std::optional<Ticks> since{};
   };
 
-  // Takes in a prompt. One whose first `skip` blocks end a turn goes on with that turn.
-  // REQUIRES: `now` is later than at the last use, and no block is named twice.
+  // Records an access to a prompt's blocks. If the first `skip` blocks are exactly an earlier
+  // prompt, the call counts as a continuation of that prompt.
+  // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
-  // Adds a block to its parent's turn, and returns the time of that. It is a victim at once if its
-  // parent is one. REQUIRES: the parent was used before, and the block is not kept.
+  // Appends a block to its parent's prompt, and returns that prompt's access time. If the parent is
+  // already evicted, the new block is evicted at once.
+  // REQUIRES: the parent was used before, and the new block is not retained yet.
   Ticks extend(BlockId parent, const Link& link);
   void move(BlockId id, Share share);
 
   std::optional<BlockId> victim(Share share);
-  void evict(BlockId id, uint64_t name);  // REQUIRES: it is a leaf.
+  void evict(BlockId id, uint64_t name);  // REQUIRES: the block is a leaf.
 
   bool keeps(BlockId id) const { return id < blocks_.size() && blocks_[id].kept; }
   Share share_of(BlockId id) const { return blocks_[id].share; }
   Ticks last_use(BlockId id) const { return blocks_[id].since; }
   size_t size() const { return num_kept_; }
   size_t size(Share share) { return shares_[share].num_kept; }
-  void set_horizon(Ticks horizon) { horizon_ = horizon; }  // LRU has nothing that is older.
-  Ticks oldest_use() const;                                // of any leaf
+  // Sets the last-access time of the oldest block that an LRU cache would still hold.
+  void set_horizon(Ticks horizon) { horizon_ = horizon; }
+  Ticks oldest_use() const;  // Returns the earliest last-access time of any leaf block.
   std::string audit() const;
 
  private:
   using Class = ReuseModel::Class;
-  struct Block {  // It stays as it is when it is evicted.
+  struct Block {  // A Block keeps its class and last-access time after it is evicted.
     Ticks since = 0;
     BlockId parent = kNoBlock;
     uint32_t num_children = 0;
@@ -68,13 +75,15 @@ class AdaptivePolicy {
   };
   using Leaves = std::set<std::pair<Ticks, BlockId>>;
   struct OfShare {
-    std::map<Class, Leaves> leaves;  // A class may have none.
+    std::map<Class, Leaves> leaves;  // A class's set of leaves may be empty.
     size_t num_kept = 0;
-    Leaves::value_type rest{0, kNoBlock};  // the last victim's time, and its parent
+    // Holds the last victim's access time and its parent block. The parent is evicted next if the
+    // prompt is useless without its suffix.
+    Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {
     uint64_t last_name = 0;
-    Ticks pause = 0;  // before it
+    Ticks pause = 0;  // Measures the time since the conversation's previous turn.
     uint32_t seen = 0, added = 0;
     Class class_of() const;
   };
@@ -91,18 +100,20 @@ class AdaptivePolicy {
   void train();
   std::optional<BlockId> worst_leaf(Share share);
 
-  std::vector<Block> blocks_;  // by id
+  std::vector<Block> blocks_;  // The index is the BlockId.
   std::map<Share, OfShare> shares_;
-  std::vector<Turn> turns_ = std::vector<Turn>(4096);  // by their last block
+  // Recent prompts are indexed by the hash of their last block.
+  std::vector<Turn> turns_ = std::vector<Turn>(4096);
   Grace grace_{0};
-  std::unordered_map<BlockId, uint64_t> protected_;  // by which put
+  // Maps each block in a grace period to the number of the put that protects it.
+  std::unordered_map<BlockId, uint64_t> protected_;
   Ghosts ghosts_;
   ReuseModel model_;
   Ticks now_ = 0, horizon_ = 0;
   bool evicting_ = false;
   size_t num_kept_ = 0;
-  double turn_blocks_ = 1;                                     // The mean length of a turn.
-  size_t new_turns_ = 0, new_blocks_ = 0, new_evictions_ = 0;  // since the training
+  double turn_blocks_ = 1;  // Tracks the mean prompt length, in blocks.
+  size_t new_turns_ = 0, new_blocks_ = 0, new_evictions_ = 0;  // train() resets these counters.
 };
 
 }  // namespace kvstore

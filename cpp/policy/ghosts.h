@@ -1,5 +1,6 @@
-// The class and the last use of evicted blocks, in eight bytes each and a table of fixed size.
-// A name is known by its bucket and 17 more bits, so about one stranger in 16,000 is mistaken.
+// Ghosts remembers the class and last-access time of evicted blocks, in a fixed-size table with
+// eight bytes per block. A block is identified by its bucket and a 17-bit tag, so about one lookup
+// in 16,000 is a false positive.
 // Threads: one at a time.
 #pragma once
 
@@ -19,7 +20,7 @@ struct Wait {
 class Ghosts {
  public:
   size_t capacity() const { return buckets_.size() * kWays; }
-  // Makes an empty table. It calls forget(wait) for all that it had.
+  // Empties and resizes the table, calling forget(wait) for each old entry.
   void reset(size_t capacity, Ticks now, auto&& forget) {
     std::vector<Bucket> fresh(capacity / kWays + 1);
     for_each(now, forget);
@@ -32,7 +33,7 @@ class Ghosts {
       }
     }
   }
-  // Returns the wait that is forgotten for it, which is the longest of the bucket.
+  // Adds an entry. If the bucket is full, replaces its oldest entry and returns that one.
   // REQUIRES: reset() was called.
   std::optional<Wait> add(uint64_t name, Wait wait, Ticks now) {
     const auto age = [&](uint64_t word) { return word == 0 ? UINT64_MAX : age_of(word, now); };
@@ -50,8 +51,8 @@ class Ghosts {
   }
 
  private:
-  static constexpr unsigned kWays = 8, kTimeBits = 40,
-                            kTagShift = 47;  // The time wraps in 200 days.
+  // The 40-bit timestamp wraps around after about 200 days.
+  static constexpr unsigned kWays = 8, kTimeBits = 40, kTagShift = 47;
   static constexpr uint64_t kTimeMask = (uint64_t{1} << kTimeBits) - 1;
   struct alignas(64) Bucket {
     std::array<uint64_t, kWays> words{};

@@ -1,10 +1,11 @@
-// Which puts are too new to be evicted, so that what was just put can be read.
+// Grace tracks the *grace period* in which a put's blocks are protected from eviction, so that a
+// client can read what it has just stored.
 //
-// A put has its grace from its commit, until three seconds have passed or a 32nd of the pool has
-// been put after it. The latest put always has it. The blocks before it in its chain share it, up to
-// a 16th of the pool, or each long prompt would flush a small one. Puts are numbered; the owner
-// notes which of them covers a block, and gets the block back when that grace ends.
-// Threads: one at a time. It reads no clock: times are batches that count microseconds.
+// The period lasts from the commit until three seconds have passed or later puts add up to 1/32 of
+// the pool. The latest put is always protected. So is a put's prefix, but only up to 1/16 of the
+// pool, because otherwise each long prompt would flush a small pool. Puts are numbered. The caller
+// attaches blocks to a put with hold(), and gets a callback for each when that put's period ends.
+// Threads: one at a time. The class reads no clock; `batch` arguments are times in microseconds.
 #pragma once
 
 #include <deque>
@@ -19,18 +20,20 @@ namespace kvstore {
 class Grace {
  public:
   static uint64_t head_max(uint64_t pool_size) { return pool_size / kHeadShare; }
-  explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}  // in the puts' unit
+  // `pool_size` has the same unit, bytes or blocks, as the sizes passed to commit().
+  explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}
   void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
 
-  uint64_t next() const { return first_ + puts_.size() - 1; }  // It is not committed yet.
+  // Returns the number that the next committed put will have.
+  uint64_t next() const { return first_ + puts_.size() - 1; }
   bool covers(uint64_t put) const { return put == latest_ || (put >= first_ && put <= next()); }
-  // REQUIRES: covers(put).
+  // Attaches a block to a put until that put's grace period ends. REQUIRES: covers(put).
   void hold(uint64_t put, EntryRef entry) {
     (put < first_ ? held_by_latest_ : puts_[put - first_].held).push_back(entry);
   }
 
-  // Commits the next put, and calls release(entry, put) for what was held by those whose grace ends.
-  // Puts that add nothing share one number for a second, and none of them is the latest.
+  // Commits the next put, and calls release(entry, put) for each block whose grace period ends.
+  // Puts of size zero share one number for up to a second, and never count as the latest put.
   void commit(uint64_t size, uint64_t batch, auto&& release) {
     if (size > 0) {
       for (const EntryRef entry : std::exchange(held_by_latest_, {})) release(entry, latest_);
@@ -45,11 +48,11 @@ class Grace {
                                 batch >= puts_.front().batch + kSeconds * kSecond))
       end_oldest(release);
   }
-  // The oldest grace that may end early, by the time of its commit.
+  // Returns the commit time of the oldest put that is still in its grace period, if any.
   std::optional<uint64_t> oldest() const {
     return puts_.size() > 1 ? std::optional(puts_.front().batch) : std::nullopt;
   }
-  void end_oldest(auto&& release) {  // REQUIRES: there is one.
+  void end_oldest(auto&& release) {  // REQUIRES: oldest() has a value.
     std::vector<EntryRef>& held = puts_.front().held;
     if (first_ == latest_) held_by_latest_.swap(held);
     for (const EntryRef entry : held) release(entry, first_);
@@ -60,13 +63,16 @@ class Grace {
  private:
   static constexpr uint64_t kPoolShare = 32, kHeadShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
-    uint64_t batch = 0;  // of its commit, or until then of the one before
-    uint64_t total = 0;  // the size of all puts up to this one
+    // Holds the put's commit time, or the previous put's while this one is uncommitted.
+    uint64_t batch = 0;
+    uint64_t total = 0;  // Sums the sizes of all puts up to and including this one.
     std::vector<EntryRef> held;
   };
   uint64_t share_, first_ = 1, latest_ = 0, total_ = 0;
-  std::deque<Put> puts_ = std::deque<Put>(1);  // from first_ on
-  std::vector<EntryRef> held_by_latest_;       // once its time is over
+  std::deque<Put> puts_ = std::deque<Put>(1);  // Element i is put number first_ + i.
+  // The latest put's blocks move here when its grace period ends, and stay protected until the next
+  // put.
+  std::vector<EntryRef> held_by_latest_;
 };
 
 }  // namespace kvstore

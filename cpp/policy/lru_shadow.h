@@ -1,4 +1,5 @@
-// What LRU would hold, without the blocks' names: how many blocks were last used at each time.
+// LruShadow simulates an LRU cache for comparison with the adaptive policy. It stores no keys, only
+// the number of blocks for each last-access time.
 // Threads: one at a time.
 #pragma once
 
@@ -10,7 +11,7 @@ namespace kvstore {
 
 class LruShadow {
  public:
-  void add(Ticks now, size_t blocks) {  // REQUIRES: `now` is later than every time before.
+  void add(Ticks now, size_t blocks) {  // REQUIRES: `now` increases with every call.
     uses_.push_back({now, blocks});
     size_ += blocks;
     if (uses_.size() > 2 * num_after_sweep_ + kSweepMin) {
@@ -18,14 +19,14 @@ class LruShadow {
       num_after_sweep_ = uses_.size();
     }
   }
-  void join(Ticks since) {  // One more block counts as used then.
+  void join(Ticks since) {  // Adds one block to the group that was last accessed at `since`.
     if (Use* const use = find(since)) {
       ++use->blocks;
       ++size_;
     }
   }
-  // Takes out a block that was last used then, and says whether LRU still had it. Of a use that has
-  // partly gone, the first to be asked for are left, as the head of a chain is.
+  // Removes one block that was last accessed at `since`, and returns whether LRU still held it. If
+  // that prompt is partly evicted, the first calls succeed, which models a surviving prefix.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;
@@ -40,7 +41,8 @@ class LruShadow {
       if ((uses_.front().blocks -= gone) == 0) uses_.pop_front();
     }
   }
-  Ticks horizon() const { return uses_.empty() ? 0 : uses_.front().since; }  // the oldest use
+  // Returns the last-access time of the oldest block that LRU would hold.
+  Ticks horizon() const { return uses_.empty() ? 0 : uses_.front().since; }
 
  private:
   static constexpr size_t kSweepMin = 1024;
@@ -49,14 +51,15 @@ class LruShadow {
     size_t blocks;
   };
   Use* find(Ticks since) {
-    if (last_ >= uses_.size() || uses_[last_].since != since) {  // A chain's blocks share one.
+    // A prompt's blocks share one access time, so the previous search result usually still fits.
+    if (last_ >= uses_.size() || uses_[last_].since != since) {
       last_ = static_cast<size_t>(std::ranges::lower_bound(uses_, since, {}, &Use::since) -
                                   uses_.begin());
     }
     return last_ < uses_.size() && uses_[last_].since == since ? &uses_[last_] : nullptr;
   }
 
-  std::deque<Use> uses_;  // the oldest first
+  std::deque<Use> uses_;  // The oldest access comes first.
   size_t size_ = 0, last_ = 0, num_after_sweep_ = 0;
 };
 

@@ -3,11 +3,11 @@
 namespace kvstore {
 namespace {
 
-// Victims are named ahead for these shares of DRAM and SSD. Verdicts take time to arrive, and an
-// SSD reuses a region only when many of its blocks can go.
+// These fractions of DRAM and SSD are marked evict-first in advance. Hints take time to reach the
+// nodes, and an SSD can reuse a region only when many of its blocks are evictable.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// Each wanted block that a store evicts for lack of victims adds one more, up to this share. That
-// fades while it replaces its blocks so many times.
+// Whenever the store has to evict a retained block, the plan chooses one more victim in advance, up
+// to kShortfallMax of the store. This margin decays over kShortfallFills turnovers of the cache.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -68,7 +68,8 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// A router, an engine and its ranks match the same request, which is no reuse.
+// Detects repeated matches of one request, such as by a router, an engine and each of its ranks.
+// They must not count as reuse.
 bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   const uint64_t name = name_of(end);
   auto& [last_name, last_time] = ends_[name % ends_.size()];
@@ -82,7 +83,8 @@ bool Plan::is_repeat(const BlockKey& end, Nanos time) {
 
 void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
                    bool needs_tail) {
-  if (skip >= chain.size() || chain.size() < 2) return;  // A single key is an object.
+  // A single key is a standalone object rather than a prompt, so the plan ignores it.
+  if (skip >= chain.size() || chain.size() < 2) return;
   if (is_repeat(chain.back(), time)) return;
   now_ = std::max(now_ + 1, static_cast<Ticks>(time / 1'000) >> kTickBits);
   const AdaptivePolicy::Share share = share_of(tenant);
@@ -90,7 +92,8 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   links.reserve(chain.size());
   for (const BlockKey& key : chain) {
     const Link link = link_of(key);
-    if (std::exchange(records_[link.id].named, true)) break;  // That is no chain.
+    // A valid chain never repeats a key, so the prompt is cut at the first duplicate.
+    if (std::exchange(records_[link.id].named, true)) break;
     if (records_[link.id].state == State::kHeld && policy_.share_of(link.id) != share) {
       --shares_[policy_.share_of(link.id)].num_held;
       ++shares_[share].num_held;
@@ -112,10 +115,12 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   classify(added, true);
 }
 
-// While the plan is in force, its hits are the store's real ones.
+// Compares the hits of the plan and of LRU on one prompt. While the plan is active, its hits are
+// the store's real hits rather than simulated ones.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // The tenant may have come to its quota since a block's last use, or left it.
+  // A block may be counted in another partition, if its tenant has reached or dropped below its
+  // quota since the block's last access.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -129,8 +134,9 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     if (depth == lru_end && in_lru) ++lru_end;
     if (depth == plan_end && in_plan) ++plan_end;
   }
-  for (size_t* const end :
-       {&plan_end, &lru_end}) {  // It has ended before a block of an earlier turn.
+  // If the model needs a prompt's suffix, a match that stops short of a previously seen block
+  // yields no hits at all.
+  for (size_t* const end : {&plan_end, &lru_end}) {
     if (needs_tail && *end < links.size() && links[*end].since) *end = skip;
   }
   double capacity = 0;
@@ -178,7 +184,8 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// More victims would not have helped a prompt that is too long for the store.
+// Widens the margin of victims chosen in advance if the store had to evict a retained block. A
+// prompt that is too long for the store does not count, since more victims would not have helped.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);

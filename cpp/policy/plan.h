@@ -1,18 +1,22 @@
-// The policy "adaptive": which blocks a store should keep, in all its tiers and on all its nodes.
-// A leading master, a single node and a simulation run this same class.
+// Plan is the adaptive policy's eviction plan: it decides which blocks a store should retain,
+// across all tiers and nodes. The leading master, a standalone node and the simulator all run this
+// class.
 //
-//   a match names a chain → its blocks are *wanted*, also those that are not put yet
-//   more are wanted than the store holds → adaptive.h names a victim, which is *unwanted*
+//   1. A prefix match reports a prompt. Its blocks get the hint *retain*, even before their put.
+//   2. When more blocks are retained than the store holds, AdaptivePolicy chooses a victim, which
+//      gets the hint *evict first*.
+//   3. The store receives both hints, but follows them only while the plan is *active*, that is,
+//      while it measures more hits than LRU (policy_selector.h). Otherwise the plan is a
+//      simulation.
 //
-// The store hears both verdicts, and follows them only while the plan is *in force*, which it is
-// while it measures more hits than LRU (policy_selector.h). Otherwise it runs beside LRU as a simulation. Its
-// size is the number of its blocks that the store really holds, less some victims that are named
-// ahead. So block sizes, ranks, replicas and blocks that no match names all count without being
-// known here. A tenant at its quota replaces its own blocks, and so has a *share* of its own.
+// The plan's capacity is the number of its blocks that the store really holds, minus a margin of
+// victims chosen in advance. This accounts for block sizes, ranks, replicas and unmatched blocks
+// without modelling them. A tenant at its quota replaces its own blocks, and therefore gets its own
+// partition of the plan, called a *share*.
 //
-// The plan is soft state and may be wrong, which costs only hits. A call that has thrown bad_alloc
-// is half done, so its owner then begins a new plan.
-// Threads: one at a time. It reads no clock: times are arguments.
+// The plan is soft state: an error in it costs only hits. After a call throws bad_alloc the plan is
+// inconsistent, and its owner must create a new one.
+// Threads: one at a time. The class reads no clock; callers pass the time.
 #pragma once
 
 #include "policy/adaptive.h"
@@ -25,43 +29,49 @@ namespace kvstore {
 
 class Plan {
  public:
-  // Whom it plans for. A key stands for all shards of its block, which is held if they all are.
+  // Store is the cache that the plan manages. One key represents all shards of a block, and the
+  // block counts as held only if every shard is.
   class Store {
    public:
     virtual ~Store() = default;
     virtual bool holds(const BlockKey& key) = 0;
-    // Gives the verdict to the holders, and returns which blocks are held.
+    // Sends an eviction hint to the nodes that hold these blocks, and returns which are held.
     virtual std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) = 0;
   };
-  using Tenant = AdaptivePolicy::Share;  // Zero stands for none.
+  using Tenant = AdaptivePolicy::Share;  // Zero means no tenant.
   Plan(Store& store, uint64_t seed) : store_(store), seed_(seed) {}
 
-  // The caller has the chain's first `skip` blocks, and asks for the rest. `needs_tail`: a part of
-  // the chain gives no hit.
+  // Records a prefix match by an engine that already has the first `skip` blocks. `needs_tail`
+  // means that a partial prefix gives no hit, as with sliding-window attention.
   void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
                bool needs_tail = false);
-  // A put adds blocks behind the first of these keys. They count only if a match has named that.
+  // Records a put that appends blocks after keys[0]. Does nothing if the plan does not know
+  // keys[0].
   void extended(std::span<const BlockKey> keys);
-  // A shard has come into a tier, or left one. Returns the verdict for its block, if there is one.
+  // Records that a shard entered or left a tier. Returns true if its block should be retained,
+  // false if it should be evicted first, and nullopt if the plan does not know it.
   std::optional<bool> moved(const BlockKey& key, bool arrived);
   void set_at_quota(std::set<Tenant> tenants) { at_quota_ = std::move(tenants); }
   bool is_at_quota(Tenant tenant) const { return at_quota_.contains(tenant); }
 
   struct Room {
-    uint64_t free_blocks = 0;  // that the store takes before it evicts
-    double ssd_share = 0;      // of its capacity
+    uint64_t free_blocks = 0;  // The store can take this many more blocks before it must evict.
+    double ssd_share = 0;      // This fraction of the store's capacity is on SSD.
   };
   void set_room(const Room& room) { room_ = room; }
-  std::optional<BlockKey> evict_one();  // Names a victim if too many blocks are wanted.
-  void scrub();  // Asks for some blocks again, since a dead node does not report what it has lost.
+  // Chooses one victim and marks it evict-first, if the plan retains more blocks than fit.
+  std::optional<BlockKey> evict_one();
+  // Rechecks whether the store still holds a batch of blocks, since a dead node reports no losses.
+  void scrub();
 
   bool is_active() const { return selector_.is_active() && policy_.size() > 0; }
   double gain() const { return selector_.gain(); }
-  Nanos horizon() const;  // LRU would have evicted what was last used before this time.
+  Nanos horizon() const;  // LRU would have evicted any block last accessed before this time.
   Nanos oldest_use() const;
   std::string audit() const;
 
-  static bool is_shard(const BlockKey& key) {  // A key that a program has made may stand alone.
+  // Returns whether the key ends in a valid rank and world size. A user-made key may not.
+  static bool is_shard(const BlockKey& key) {
     constexpr uint16_t kShardsMax = 256;
     return rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsMax;
   }
@@ -70,17 +80,19 @@ class Plan {
   using BlockId = AdaptivePolicy::BlockId;
   using Link = AdaptivePolicy::Link;
   enum class State : uint8_t { kVacant, kAwaited, kHeld, kLost };
-  // A block has one while it is wanted, held or awaited.
+  // A block has a Record while the plan retains it, the store holds it, or its put is expected.
   struct Record {
-    BlockKey key;  // of its first shard
+    BlockKey key;  // The key of rank 0 represents all shards of the block.
     Tenant tenant = 0;
     State state = State::kVacant;
-    bool named = false;  // by the running call
+    bool named = false;  // matched() sets this flag temporarily to detect duplicate keys.
   };
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
-    double shortfall = 0;  // the part of those that is named ahead for the wanted ones it has lost
+    // This extra fraction of the held blocks is marked evict-first in advance. It grows when the
+    // store runs out of victims and has to evict retained blocks.
+    double shortfall = 0;
   };
   static BlockKey first_shard(const BlockKey& key) {
     return is_shard(key) ? with_rank(key, 0) : key;
@@ -103,15 +115,17 @@ class Plan {
   AdaptivePolicy policy_;
   PolicySelector selector_;
   Room room_;
-  std::unordered_map<uint64_t, BlockId> ids_;  // by name
-  std::deque<Record> records_;                 // by id
+  std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
+  std::deque<Record> records_;                 // The index is the BlockId.
   std::vector<BlockId> vacant_;
-  // The oldest first. With another last use, the block was named again or its id was reused.
+  // Lists the victims whose put has not arrived yet, oldest first. An entry is stale if the block's
+  // last-access time has changed, because the block was matched again or its id was reused.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
-  AdaptivePolicy::Share last_share_ = 0;  // of a victim
-  // The last blocks of recent prompts, and their times. A later name overwrites one.
+  AdaptivePolicy::Share last_share_ = 0;  // The previous victim came from this partition.
+  // is_repeat() caches the last block's hash and the time of each recent prompt here. A collision
+  // overwrites the older entry.
   std::vector<std::pair<uint64_t, Nanos>> ends_ = decltype(ends_)(1024);
   Ticks now_ = 0;
   size_t scrubbed_ = 0;

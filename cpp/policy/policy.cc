@@ -5,7 +5,7 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kUsesMax = 15;  // that are told apart
+constexpr unsigned kUsesMax = 15;  // LFU's access counts saturate at this value.
 constexpr size_t kAnchors = 512, kAnchoredDepthMin = 64;
 
 size_t depth_of(Stamp stamp) { return static_cast<uint16_t>(~stamp); }
@@ -38,18 +38,18 @@ Policy::Anchor* Policy::anchor_of(Stamp stamp) {
   return &anchors_[mix(stamp >> kDepthBits) % kAnchors];
 }
 
-// The node a block goes behind (the next newer one); kNone: it is the newest.
+// Finds a block's insert position. Returns its next newer neighbour, or kNone if it is the newest.
 uint32_t Policy::place_before(const List& list, Stamp wanted) const {
   const auto at = [this](uint32_t id) { return order(nodes_[id].stamp); };
   if (list.newest == kNone || at(list.newest) <= wanted) return kNone;
   if (at(list.oldest) >= wanted) return list.oldest;
-  // Blocks of one batch arrive from the newest to the oldest, each right behind the one before.
+  // The blocks of one call arrive from newest to oldest, so each belongs right behind the last.
   if (list.hint != kNone && at(list.hint) >= wanted) {
     uint32_t next = list.hint;
     while (at(nodes_[next].older) > wanted) next = nodes_[next].older;
     return next;
   }
-  // Batches that run side by side differ by little: walk from both ends at once.
+  // Concurrent calls have similar times, so the position is near an end. Search from both ends.
   uint32_t from_new = list.newest;
   uint32_t from_old = list.oldest;
   while (true) {
@@ -113,7 +113,7 @@ void Policy::count(uint32_t id, SizeClass size_class, int change) {
   rule_.all_held_.fetch_add(change, std::memory_order_relaxed);
 }
 
-// ---- who comes back ----------------------------------------------------------------------------
+// ---- 2q's ghost list ----------------------------------------------------------------------------
 
 void Policy::evicted(uint32_t id, uint64_t name) {
   if (rule_.kind != PolicyKind::kTwoQueues || list_numbers_[id] == 1) return;
@@ -139,7 +139,7 @@ bool Policy::came_back(uint64_t name) {
   return soon;
 }
 
-// ---- who goes ----------------------------------------------------------------------------------
+// ---- victim selection ---------------------------------------------------------------------------
 
 std::optional<uint32_t> Policy::victim(SizeClass size_class, unsigned list) const {
   const uint32_t id = lists_[size_class * num_lists_ + list].oldest;

@@ -17,7 +17,7 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
   const auto missing =
       std::ranges::find_if(names, [this](uint64_t name) { return !ids_.contains(name); });
   used.hits = static_cast<size_t>(missing - names.begin());
-  // As a client does it: a match, a look-up if there is something to read, then a put of the chain.
+  // The steps mirror a real client's: a match, a lookup of any hits, and a put of the whole prompt.
   if (plan_) plan_for(names, time);
   if (used.hits > 0) ++batch_;
   for (size_t depth = 0; depth < used.hits; ++depth)
@@ -41,7 +41,8 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
   }
-  // The plan may have given up the prompt's tail before it came, and that goes first.
+  // The plan may have marked the prompt's suffix evict-first before it was put. Applying the hints
+  // backwards makes the last block the first victim.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
     set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);

@@ -1,4 +1,5 @@
-// A node's table without bytes, for studies: the same policy over the same uses in the same order.
+// PolicyCache simulates a node's cache without storing any KV data. It runs the real eviction
+// policy on the same sequence of accesses that a node would see.
 //
 // Threads: one.
 #pragma once
@@ -17,21 +18,23 @@ namespace kvstore {
 
 class PolicyCache final : public Plan::Store {
  public:
-  // `ssd_share` is the share of the capacity that is on SSD, as in Plan::Room.
+  // `ssd_share` is the fraction of the capacity that is on SSD, as in Plan::Room.
   PolicyCache(PolicyKind kind, size_t capacity, double ssd_share = 0)
       : rule_(kind), policy_(rule_), capacity_(capacity), ssd_share_(ssd_share) {
     if (kind == PolicyKind::kAdaptive) plan_ = std::make_unique<Plan>(*this, 0);
   }
 
   struct Used {
-    size_t hits = 0;                // leading blocks that were held
-    std::vector<uint64_t> evicted;  // afterwards, down to the capacity
+    size_t hits = 0;                // Counts the leading blocks that were cached.
+    std::vector<uint64_t> evicted;  // These blocks were evicted to get back within the capacity.
   };
-  // A request with this chain: its hits are read, the rest is put. Only the adaptive policy looks
-  // at its time, in microseconds.
+  // Simulates one request: reads the cached prefix and puts the remaining blocks. `time` is in
+  // microseconds, and only the adaptive policy uses it.
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
-  void set_capacity(size_t capacity) { capacity_ = capacity; }  // The next use evicts down to it.
-  void remove_if(const std::function<bool(uint64_t name)>& goes);  // The plan begins anew.
+  // A smaller capacity takes effect at the next use().
+  void set_capacity(size_t capacity) { capacity_ = capacity; }
+  // Removes the blocks for which `goes` returns true, and resets the adaptive policy's plan.
+  void remove_if(const std::function<bool(uint64_t name)>& goes);
   bool follows_plan() const { return plan_ != nullptr && plan_->is_active(); }
 
  private:
@@ -45,12 +48,12 @@ class PolicyCache final : public Plan::Store {
   Policy policy_;
   size_t capacity_;
   double ssd_share_;
-  std::unique_ptr<Plan> plan_;  // of the adaptive policy
+  std::unique_ptr<Plan> plan_;  // The plan is null unless the policy is adaptive.
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;
-  std::vector<uint64_t> names_;  // by id
+  std::vector<uint64_t> names_;  // Maps a block's id to its hash.
   std::vector<uint32_t> vacant_;
-  // For each id zero if the plan says nothing, kRetain, or its place among the unwanted blocks.
+  // Each block's value in hints_ is 0 for no hint, kRetain, or its position in evict_first_.
   static constexpr uint64_t kRetain = 1;
   std::vector<uint64_t> hints_;
   std::map<uint64_t, uint32_t> evict_first_;

@@ -1,12 +1,13 @@
-// Whether a plan is ahead of LRU, from the hits of both on each prompt.
+// PolicySelector decides whether the adaptive plan or LRU is the active policy, by comparing their
+// hits on each prompt.
 //
-// The one that is not in force takes over once it has gained enough since it was last behind (a
-// CUSUM test). "Enough" is counted in blocks, since a large store has much noise, and in whole
-// prompts, since a small one holds only a few.
+// The inactive policy takes over once it has gained enough hits since it was last behind (a CUSUM
+// test). The gain must pass one threshold in blocks, because a large store is noisy, and another in
+// whole prompts, because a small store holds only a few.
 //
-// When the traffic changes, the losses show only once its blocks come back, and by then they are
-// evicted. So a plan in force must also keep earning: a little for each block, and for each new
-// block a part of what it has lately earned for one.
+// After the traffic changes, the plan's losses show only when the new blocks are requested again,
+// and by then they are evicted. To stay active, the plan must therefore keep gaining: a little per
+// requested block, plus, for each new block, a fraction of its recent gain per new block.
 // Threads: one at a time.
 #pragma once
 
@@ -20,7 +21,7 @@ class PolicySelector {
  public:
   struct Blocks {
     double asked = 0, never_seen = 0;
-    double gained = 0;  // the plan's hits less LRU's
+    double gained = 0;  // The gain is the plan's hits minus LRU's hits.
   };
   void count(const Blocks& prompt, double capacity) {
     const double keep =
@@ -43,9 +44,10 @@ class PolicySelector {
  private:
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  static constexpr double kRecentPrompts = 256, kRecentFills = 4;  // The longer span counts.
-  Blocks recent_;                                                  // It fades.
-  double blocks_ = 0, prompts_ = 0;  // the evidence against the one in force
+  // The recent totals span this many prompts or this many cache turnovers, whichever is longer.
+  static constexpr double kRecentPrompts = 256, kRecentFills = 4;
+  Blocks recent_;                    // These totals decay exponentially.
+  double blocks_ = 0, prompts_ = 0;  // Both sums accumulate the evidence for switching policies.
   bool is_active_ = false;
 };
 

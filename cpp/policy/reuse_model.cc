@@ -8,13 +8,16 @@
 namespace kvstore {
 namespace {
 
-constexpr Ticks kCohortShare = 16;  // A cohort spans at most this part of its age.
-// Fewer reuses than one in so many waits teach nothing, since ghosts are mistaken now and then.
+// Two cohorts of blocks are merged if their access times differ by less than 1/16 of their age.
+constexpr Ticks kCohortShare = 16;
+// Less than one reuse in this many accesses counts as noise, because the table of evicted blocks
+// (ghosts.h) has occasional false positives.
 constexpr double kNoiseShare = 1000;
-// A late hit counts for a fifth less with each doubling of its age. So where the rates hardly depend
-// on the age, the oldest block goes, as under LRU, and their noise does not decide.
+// A late hit is worth 20% less with each doubling of its age. Where reuse rates barely depend on
+// age, the oldest block is therefore evicted, as under LRU, and noise does not decide.
 constexpr double kDiscountPerBin = 0.946;
-constexpr unsigned kSmoothBins = 3;  // A rate is averaged over so many bins on each side.
+// Each reuse rate is smoothed over this many age bins on either side.
+constexpr unsigned kSmoothBins = 3;
 
 }  // namespace
 
@@ -27,7 +30,8 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
-// The time before `now` is taken off again, since the block has not waited then.
+// The block did not exist before `now`, so ending a wait for -1 blocks both adds it to its cohort
+// and subtracts the time that it has not really waited.
 void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
@@ -46,7 +50,7 @@ void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool
   if (reused) one.counts.reused[bin_of(now - since)] += static_cast<double>(blocks);
 }
 
-// Counts the part of a wait that lies after the last training.
+// Adds the time that these blocks have waited since the last training to the age bins.
 void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
   const Ticks from = std::max(since, trained_at_) - since, to = now - since;
   const unsigned first = bin_of(from), last = bin_of(to);
@@ -57,7 +61,7 @@ void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t block
   one.counts.waited[last] += weight * static_cast<double>(to - start_of(last));
 }
 
-// Brings a class's counts up to now, and merges its cohorts.
+// Brings a class's waiting times up to `now`, and merges cohorts of similar age.
 void ReuseModel::settle(OneClass& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
@@ -101,11 +105,13 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// A block's density is that of the best time for which it could be kept. From the oldest age down,
-// a stretch of ages takes in the next one while that is denser than itself.
+// Computes the hit density at each age, assuming that a block is kept for the best possible
+// duration. Starting from the oldest age, each age range absorbs the next older range as long as
+// that range's density is at least its own.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    double hits, worth, ticks;  // for each block that enters it
+    // Holds the expected hits, discounted hits and time cached per block that reaches this age.
+    double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;
   size_t num_later = 0;

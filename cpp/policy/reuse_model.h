@@ -1,9 +1,9 @@
-// Learns how soon blocks of each class are used again, and from that their hit density: the hits
-// that a block of some age promises for each tick that it stays.
+// ReuseModel learns how soon the blocks of each class are reused. From that it derives their hit
+// density: the hits that a block of a given age is expected to get per tick in the cache.
 //
-// A block *waits* from one use to the next, whether it is held or not. For each class and age the
-// model counts reuses and the time that was waited. Their ratio is a hazard rate, which stays
-// unbiased when a wait is cut short or old counts fade.
+// A *wait* is the time from one access of a block to the next, whether or not the block is cached.
+// For each class and age, the model counts the reuses and the total time waited. Their ratio is a
+// hazard rate, which stays unbiased when a wait is cut short or old counts decay.
 // Threads: one at a time.
 #pragma once
 
@@ -16,20 +16,24 @@
 
 namespace kvstore {
 
-using Ticks = uint64_t;  // of 16 microseconds
+using Ticks = uint64_t;  // One tick is 16 microseconds.
 inline constexpr unsigned kTickBits = 4;
 
 class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  static constexpr unsigned kGroupClasses = 6;  // Neighbours of this many lean on each other.
+  // Adjacent classes form groups of this size, whose pooled statistics serve as their prior.
+  static constexpr unsigned kGroupClasses = 6;
 
-  void begin_wait(Class of, Ticks since, int64_t blocks);  // REQUIRES: `since` never falls.
-  void join_wait(Class of, Ticks since, Ticks now);        // One more block counts as used then.
+  // Starts timing the wait for these blocks' next access. REQUIRES: `since` never decreases.
+  void begin_wait(Class of, Ticks since, int64_t blocks);
+  // Adds one block to those that were last accessed at the earlier time `since`.
+  void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Works out the densities. A class with fewer than `prior_blocks` leans on its group and on all.
-  // Afterwards the counts are multiplied by `keep`. Hits beyond the age `late` are discounted.
+  // Recomputes the hit densities, then decays all counts by the factor `keep`. A class with fewer
+  // than `prior_blocks` samples relies mostly on the rates of its group and of all classes. Hits at
+  // ages above `late` are discounted.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -37,7 +41,8 @@ class ReuseModel {
   }
 
  private:
-  static constexpr unsigned kBins = 136;  // four for each doubling, up to six days
+  // Age bins are logarithmic, with four bins per doubling, and reach up to six days.
+  static constexpr unsigned kBins = 136;
   static unsigned bin_of(Ticks age) {
     if (age < 4) return static_cast<unsigned>(age);
     const auto shift = static_cast<unsigned>(std::bit_width(age)) - 3;
@@ -56,15 +61,18 @@ class ReuseModel {
     void add(const Counts& other);
     Bins rates(const Bins& prior, double prior_blocks) const;
   };
-  // The blocks that began to wait from `since` until the next cohort. Old ones are merged.
+  // A Cohort counts the blocks last accessed between `since` and the start of the next cohort. Old
+  // cohorts are merged.
   struct Cohort {
     Ticks since;
     int64_t blocks;
   };
   struct OneClass {
-    std::vector<Cohort> cohorts;  // the oldest first
+    std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    Bins crossing{};  // The sum up to a bin is how many blocks have waited through all of it.
+    // The prefix sum of this array gives the number of blocks that waited through each whole age
+    // bin.
+    Bins crossing{};
     Densities density{};
     bool trained = false;
   };
@@ -74,8 +82,8 @@ class ReuseModel {
 
   std::array<std::unique_ptr<OneClass>, kClasses> classes_;
   Densities pooled_density_{};
-  double num_waits_ = 0;  // It fades as the counts do.
-  Ticks trained_at_ = 0;  // Waits are counted up to here.
+  double num_waits_ = 0;  // This total decays at the same rate as the per-class counts.
+  Ticks trained_at_ = 0;  // The counts include all waiting time up to this moment.
 };
 
 }  // namespace kvstore
