@@ -22,7 +22,8 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    unpark(stripe, id, stamp, used);  // Else its children would become younger than it.
+    // The block rejoins its list with the new time, or it would be evicted before its children.
+    unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);
   }
@@ -81,7 +82,8 @@ void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
     std::atomic<Stamp>& published = oldest(size_class, list, stripe->number);
     const Stamp before = published.load(std::memory_order_relaxed),
                 stamp = policies_[stripe].oldest(size_class, list);
-    if (stamp == before) continue;  // A needless store would take the cache line from the evictor.
+    // A redundant store would invalidate the cache line that the evictor reads.
+    if (stamp == before) continue;
     published.store(stamp, std::memory_order_relaxed);
     if (stamp == kNoStamp || before == kNoStamp)
       occupied_[size_class * num_lists_ + list].fetch_xor(uint64_t{1} << stripe->number,

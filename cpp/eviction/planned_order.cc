@@ -4,7 +4,8 @@
 namespace kvstore {
 namespace {
 
-// An older block enters a list as the youngest, since finding its place would take too long.
+// A block older than this many microseconds joins the retained list as its newest entry, because
+// searching for its sorted position would take too long.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -71,7 +72,8 @@ void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool
   evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
-// Its tenant may have got or lost a quota meanwhile.
+// Removes a block from both its tenant's evict-first queue and the shared one, because the tenant
+// may have gained or lost a quota since the block was queued.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
@@ -83,7 +85,7 @@ void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   }
 }
 
-// ---- grace -------------------------------------------------------------------------------------
+// ---- grace periods ------------------------------------------------------------------------------
 
 void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
   if (!on_) return;
@@ -97,7 +99,8 @@ void PlannedOrder::protect_head(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// Other puts may have ended since this one began, so its blocks get their number only now.
+// Other puts may have committed since this put began, so its blocks are assigned their grace period
+// only now.
 void PlannedOrder::end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
   stripes_.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -108,7 +111,7 @@ void PlannedOrder::end_put(KeySpan chain, size_t num_head, const Namespace& spac
   try {
     advance_grace(bytes, clock_.current());
   } catch (const std::bad_alloc&) {
-    return;  // The put has succeeded, and its grace only lasts longer.
+    return;  // The put has succeeded anyway; its blocks just stay protected for longer.
   }
 }
 
@@ -123,7 +126,7 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
     const LockedEntry found = stripes_.lock_entry(ref);
     if (marks_[found.stripe][found.id].deferred) stamp = order_.stamp_of(found.stripe, found.id);
   }
-  std::ranges::sort(ended);  // A tail goes before its head.
+  std::ranges::sort(ended);  // Sorting by access time queues a suffix before its prefix.
   for (const auto& [stamp, ref] : ended) {
     const LockedEntry found = stripes_.lock_entry(ref);
     Mark& mark = marks_[found.stripe][found.id];
@@ -132,13 +135,14 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Makes a block that the plan does not want deferred or unwanted, as its grace says now.
+// Reapplies a block's evict-first hint after its grace period has begun or ended. The hint is
+// deferred while the period lasts.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {
     set_evict_first(stripe, id, true);
   } catch (const std::bad_alloc&) {
-    return;  // As when a verdict is lost, the block goes by its age.
+    return;  // Without its hint, the block is simply evicted by age.
   }
 }
 
@@ -176,7 +180,7 @@ EvictionClass PlannedOrder::eviction_class(const LockedStripe& stripe, uint32_t 
                                                               : EvictionClass::kUnclassified;
 }
 
-// ---- who goes ----------------------------------------------------------------------------------
+// ---- victim selection ---------------------------------------------------------------------------
 
 PlannedOrder::Overdue PlannedOrder::overdue() const {
   Overdue oldest;

@@ -9,12 +9,14 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};
-  const size_t end = own.size() * first.step;  // in keys of the chain
+  // The first KV group's whole blocks cover this many keys of `chain`.
+  const size_t end = own.size() * first.step;
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
   for (const wire::Group& group : groups.subspan(1)) {
     size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
-    // A window's blocks come last, since the next turn has other ones.
+    // Sliding-window blocks are sorted last, since the conversation's next turn needs different
+    // ones.
     for (const BlockKey& key :
          keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
       by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);
@@ -41,7 +43,7 @@ void Prompts::add(wire::Prompt prompt, Nanos now) {
   size_t work = 0;
   std::erase_if(prompt.keys,
                 [&](const BlockKey& key) { return (work += work_for(key)) > kBatchBlocksMax; });
-  if (prompt.keys.size() < 2) return;  // A single key is an object, not a chain.
+  if (prompt.keys.size() < 2) return;  // A single key is a standalone object, not a prompt.
   const std::lock_guard lock(mutex_);
   const size_t keys = num_keys() + prompt.keys.size();
   if (keys > wire::kPromptKeysMax) return;

@@ -1,4 +1,4 @@
-// The prompts that wait for a plan (policy/plan.h), which takes them in batches.
+// Prompts queues matched prompts until the eviction plan (policy/plan.h) takes them in a batch.
 // Threads: any.
 #pragma once
 
@@ -12,29 +12,33 @@
 
 namespace kvstore {
 
-// The blocks of all KV groups that a hit on the whole chain needs, as one chain. It ends with the
-// first group's last block, which every save stores. REQUIRES: fits_message(chain, groups).
+// Merges the blocks that a full hit needs from all KV groups into one chain for the eviction plan.
+// The result ends with the first group's last block, which every save stores.
+// REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);
-size_t num_shards(const BlockKey& key);  // that a plan's key stands for
+// Returns how many tensor-parallel shards the key's block has.
+size_t num_shards(const BlockKey& key);
 inline BlockKey shard_of(const BlockKey& key, size_t rank) {
   return Plan::is_shard(key) ? with_rank(key, static_cast<uint16_t>(rank)) : key;
 }
 inline size_t work_for(const BlockKey& key) { return (num_shards(key) + 7) / 8; }
 
-// The blocks that fit into so much free space. An empty node does not know their size yet.
+// Estimates how many blocks fit into `free_bytes`. An empty node does not know the block size yet,
+// and returns a large number.
 inline uint64_t free_blocks(uint64_t free_bytes, uint64_t mean_block_bytes) {
   return mean_block_bytes == 0 ? kBatchBlocksMax : free_bytes / mean_block_bytes;
 }
-wire::EvictionPlan terms_of(const Plan& plan, Nanos now);  // It has no verdicts.
+// Returns a message with the plan's status and age limits, but without per-block hints.
+wire::EvictionPlan terms_of(const Plan& plan, Nanos now);
 
 class Prompts {
  public:
-  // It cuts a prompt that would take too much work, and drops one that finds no room.
+  // Queues a prompt. An overlong prompt is truncated, and a prompt is dropped if the queue is full.
   void add(wire::Prompt prompt, Nanos now);
   size_t num_keys() const { return num_keys_.load(std::memory_order_relaxed); }
   std::vector<wire::Prompt> take_all();
-  // Enters the oldest ones, until it has done that much work.
+  // Passes queued prompts to the plan, oldest first, until their work_for() adds up to `work_max`.
   void feed(Plan& plan, size_t work_max,
             const std::function<Plan::Tenant(const std::string&)>& tenant);
 
@@ -44,8 +48,8 @@ class Prompts {
     Nanos time;
   };
   std::mutex mutex_;
-  std::deque<Queued> queue_;         // guarded by mutex_
-  std::atomic<size_t> num_keys_{0};  // It is written under mutex_.
+  std::deque<Queued> queue_;         // Guarded by mutex_.
+  std::atomic<size_t> num_keys_{0};  // The count is written under mutex_ and read without it.
 };
 
 }  // namespace kvstore

@@ -4,11 +4,14 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
-constexpr double kLittle = 1.0 / 16;         // of a node's or the cluster's memory
-constexpr uint64_t kBeyondBatches = 50'000;  // microseconds
-constexpr double kRounding = 1e-9;           // of a share that is exactly 1
-constexpr uint64_t kExcessShare =
-    8;  // With less of a node, a tenant would evict its newest blocks.
+// Comparisons of memory usage allow this margin, as a fraction of the node's or cluster's memory.
+constexpr double kLittle = 1.0 / 16;
+// A tenant still counts as over its quota for this many microseconds after it last was.
+constexpr uint64_t kBeyondBatches = 50'000;
+constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
+// An over-quota tenant's blocks count as reclaimable only if they fill at least 1/8 of the node.
+// With less, the tenant's puts would evict its newest blocks.
+constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
 
@@ -51,7 +54,8 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
   if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
 }
 
-// It also charges a tenant for what its namespaces had on the SSD before they were bound.
+// As a side effect, uses() charges each tenant for the SSD bytes that its namespaces had before
+// they were assigned to it.
 std::vector<wire::NamespaceUse> Quotas::uses() {
   std::vector<wire::NamespaceUse> all;
   std::map<Tenant*, int64_t> on_ssd;
@@ -79,7 +83,7 @@ void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // A pin that is refused stays refused, so it is judged by what is known.
+    // Refusing a pin is final, so pinned bytes are not extrapolated to the other nodes.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -111,7 +115,7 @@ void Quotas::add(const LockedStripe& stripe, uint32_t id, const Namespace& space
   try {
     if (owners_[stripe].size() <= id) owners_[stripe].resize(stripe->replicas.size());
   } catch (const std::bad_alloc&) {
-    return;  // The block counts as nobody's.
+    return;  // The block is then charged to no tenant.
   }
   owners_[stripe][id].tenant = tenant;
   tenant->dram.add(length);
@@ -134,7 +138,7 @@ void Quotas::list(const LockedStripe& stripe, uint32_t id) {
     tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
     owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
-    return;  // The policy still has it.
+    return;  // The block can still be evicted through the node-wide eviction order.
   }
 }
 
@@ -167,8 +171,9 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// The reserve, puts under way and rounding are nobody's, so quotas that add up to the pool could all
-// be kept while it evicts. They count as shares of what blocks fill.
+// Returns the fraction of its quota at which a tenant counts as over it. Free reserves, unfinished
+// puts and rounding use memory that no tenant is charged for. If quotas were not scaled down to
+// match, a full pool could have no tenant over its quota even though the quotas add up to the pool.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -188,7 +193,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// What others have here is within their quotas, and the cluster has memory that is not.
+// Returns true if this node is filled by tenants that are within their quotas, while other nodes
+// have memory that such tenants do not use.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -201,8 +207,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant gets only the room of its own blocks if it is over its quota, or would evict what others
-// hold within theirs. Without such room its put goes on to the next node.
+// A tenant may evict only its own blocks if it is over its quota, or if it would otherwise displace
+// tenants that are within theirs. If that frees no space, the put moves on to the next node.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;
@@ -223,7 +229,8 @@ std::optional<LockedEntry> Quotas::oldest(Tenant& tenant, Stamp limit) {
     const bool busy = stripe->entry(id).busy();
     if (!busy && order_.stamp_of(stripe, id) == listed) return LockedEntry{std::move(stripe), id};
     unlist(stripe, id);
-    if (!busy) list(stripe, id);  // A busy block is listed when it is idle again.
+    // A leased or pinned block is reinserted later, when it becomes evictable again.
+    if (!busy) list(stripe, id);
   }
 }
 

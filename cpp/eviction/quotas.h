@@ -1,9 +1,11 @@
-// What each tenant has on this node, and how near it is to its quota in the cluster. Quotas decide
-// whose block goes and which pin is refused; they evict nothing themselves.
+// Quotas tracks each tenant's usage on this node, and estimates how close the tenant is to its
+// cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
+// itself.
 //
-// The master's sums are a tenth of a second old, and a fast writer fills much in that time. So a
-// node assumes that the others have changed as it has, in proportion to their memory.
-// Threads: any. The mutexes here are the innermost.
+// The master's totals are about 100 ms old, and a fast writer stores a lot in that time. A node
+// therefore assumes that usage on the other nodes has changed like its own, in proportion to their
+// memory.
+// Threads: any. No other lock is taken while a mutex of this file is held.
 #pragma once
 
 #include <set>
@@ -13,18 +15,19 @@
 
 namespace kvstore {
 
-// A tenant's bytes of one kind on this node.
+// An Account counts a tenant's DRAM, SSD or pinned bytes on this node.
 class Account {
  public:
   int64_t bytes() const { return bytes_.load(std::memory_order_relaxed); }
   void add(int64_t bytes) { bytes_.fetch_add(bytes, std::memory_order_relaxed); }
-  // The share of its quota that the tenant uses in the cluster; 0 without a quota.
+  // Estimates the fraction of its cluster-wide quota that the tenant uses, or 0 without a quota.
   double share() const {
     return base_.load(std::memory_order_relaxed) +
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // The cluster had `used` when this node had `here`. A byte here stands for `scale` bytes there.
+  // Sets the quota to `most` bytes. The tenant had `used` bytes in the cluster when it had `here`
+  // bytes on this node. Each further local byte counts as `scale` bytes in the cluster.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -37,16 +40,19 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
-  std::atomic<uint32_t> ssd_stream{0};  // With an SSD quota its blocks get regions of their own.
-  // Until this batch its puts count as beyond its quota: its share dips while one is under way.
+  // A tenant with an SSD quota gets a nonzero write stream, and with it SSD regions of its own.
+  std::atomic<uint32_t> ssd_stream{0};
+  // The tenant counts as over its quota until this BatchClock time, because its usage dips briefly
+  // while a put is in progress.
   std::atomic<uint64_t> beyond_until{0};
 
  private:
   friend class Quotas;
-  // Its blocks in DRAM, by the stamp that each had when it was listed. A use does not move a block
-  // here, so that reads cost nothing; Quotas::oldest() lists it again when it meets it.
+  // Guards by_age_.
   std::mutex mutex_;
-  std::set<std::pair<Stamp, EntryRef>> by_age_;  // guarded by mutex_
+  // Orders the tenant's DRAM blocks by their last-access time at insertion. To keep reads cheap, an
+  // access does not update the set; Quotas::oldest() reinserts the stale entries that it finds.
+  std::set<std::pair<Stamp, EntryRef>> by_age_;
 };
 
 wire::Label label_of(const Namespace& space);
@@ -58,37 +64,48 @@ class Quotas {
          uint64_t pool_bytes, double pin_fraction);
 
   // ---- the exchange with the master
-  void bind(Namespace& space, const wire::Label& label);  // The first label stays.
-  std::vector<wire::NamespaceUse> uses();                 // of all namespaces, always in one order
+  // Assigns a namespace to the label's tenant and model. Later labels are ignored.
+  void bind(Namespace& space, const wire::Label& label);
+  // Returns the usage of every namespace, in a stable order.
+  std::vector<wire::NamespaceUse> uses();
   using Uses = std::map<std::string, wire::Use>;
-  // `reported` is what the master knew of this node when it summed up.
+  // Applies the master's quotas and cluster totals. `reported` is the usage of this node that those
+  // totals include.
   void set(std::span<const wire::Quota> quotas, const Uses& reported, uint64_t cluster_bytes);
 
-  // ---- what the table calls
+  // ---- called by BlockTable
   void add(const LockedStripe& stripe, uint32_t id, const Namespace& space);
   void remove(const LockedStripe& stripe, uint32_t id);
-  void list(const LockedStripe& stripe, uint32_t id);  // The block may be a victim again.
-  // Counts a block's first pin, or refuses it. The quota counts a `moved` pin already.
+  // Adds the block to its tenant's eviction candidates, unless it is already among them.
+  void list(const LockedStripe& stripe, uint32_t id);
+  // Charges a block's first pin to its tenant, or returns false if that exceeds a limit. A `moved`
+  // pin came with a copied or restored block, and the cluster's quota already includes it.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
 
-  // ---- what the evictor asks
+  // ---- called by the evictor
   bool any() const { return any_quota_.load(std::memory_order_relaxed); }
-  std::vector<Tenant*> over_quota() const;  // those with blocks in DRAM, the furthest over first
+  // Returns the over-quota tenants that have blocks in this node's DRAM, the furthest over first.
+  std::vector<Tenant*> over_quota() const;
   enum class MayEvict : uint8_t { kAnyBlock, kOwnBlocks, kNothing };
-  MayEvict may_evict(Tenant& tenant, uint64_t batch) const;  // for its put into a full node
-  // Returns the tenant's oldest idle block, if it was last used before `limit`.
+  // Returns whose blocks this tenant's put may evict when the node is full.
+  MayEvict may_evict(Tenant& tenant, uint64_t batch) const;
+  // Returns the tenant's oldest evictable block, if its last access was before `limit`.
   std::optional<LockedEntry> oldest(Tenant& tenant, Stamp limit);
-  uint64_t excess_bytes() const;   // as NodeLoad has them
-  Stamp oldest_in_excess() const;  // the last use of the first of those to go, or kNoStamp
-  bool binds() const;              // A tenant with blocks here is near its quota, or beyond.
+  // Returns the unpinned bytes of over-quota tenants, for NodeLoad::excess_bytes.
+  uint64_t excess_bytes() const;
+  // Returns the last-access time of the next block to evict from an over-quota tenant, or kNoStamp.
+  Stamp oldest_in_excess() const;
+  // Returns whether a tenant that fills a sizeable part of this node is near or over its quota.
+  bool binds() const;
   Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
 
  private:
   struct Owner {
     Tenant* tenant = nullptr;
-    Stamp listed = kNoStamp;  // by which the tenant lists the block, if it does
+    // Holds the block's sort key in Tenant::by_age_, or kNoStamp if the block is not in that set.
+    Stamp listed = kNoStamp;
   };
   Tenant& named(const std::string& name);
   uint64_t excess_of(const Tenant& tenant) const;
@@ -102,15 +119,17 @@ class Quotas {
   const EvictionOrder& order_;
   const uint64_t pool_bytes_;
   const double pin_fraction_;
-  PerStripe<std::vector<Owner>> owners_;  // by id; they grow when a block with a tenant comes
-  Tenant nobody_{""};                     // It has the blocks without a tenant, and lists none.
+  // The vectors are indexed by entry id, and grow only when a block with a tenant is added.
+  PerStripe<std::vector<Owner>> owners_;
+  // This placeholder owns the blocks that have no tenant. Its by_age_ stays empty.
+  Tenant nobody_{""};
   std::atomic<int64_t> payload_bytes_{0};
   std::atomic<uint64_t> num_pinned_{0};
   std::atomic<bool> any_quota_{false};
-  mutable std::mutex mutex_;  // It guards the rest.
+  mutable std::mutex mutex_;  // Guards the members below.
   std::map<std::string, std::unique_ptr<Tenant>> tenants_;
   std::vector<Tenant*> with_quota_;
-  double cluster_share_ = 0;  // of the cluster's DRAM that tenants with a quota use
+  double cluster_share_ = 0;  // Tenants with a quota use this fraction of the cluster's DRAM.
 };
 
 }  // namespace kvstore

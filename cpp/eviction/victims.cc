@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// A frame is taken from another size only if that size's oldest block has been unused for this many
-// times as long as our own oldest. Otherwise two sizes would take frames from each other forever.
+// A size class takes a frame from another only if the other's oldest block is this many times as
+// old as its own. Otherwise two classes would take frames from each other forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace
@@ -22,13 +22,15 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
   return Query{oldest_except(size_class), nullptr, size_class};
 }
 
-// What LRU would have evicted, and the plan does not want, goes before what the plan has named.
+// Returns a victim under the active plan. Blocks that are past their LRU age and not retained are
+// evicted before the blocks marked evict-first.
 std::optional<LockedEntry> Victims::given_up(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
     if (found && !planned_.spares(found->stripe, found->id)) return found;
   } else if (const Stamp overdue = planned_.oldest_overdue(); overdue != kNoStamp) {
-    // A copy evicts only what is older, and no put evicts an overdue block of its own chain.
+    // The limit keeps an incoming replica from evicting newer blocks, and a put from evicting its
+    // own prefix.
     if (overdue >= query.limit) return std::nullopt;
     if (auto found = planned_.first_overdue()) return found;
   }
@@ -42,7 +44,8 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);
     if (id == kNotHere) continue;
-    if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;  // The policy only aged it.
+    // The length_aware policy backdates blocks, so the real last-access time is checked as well.
+    if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;
     return LockedEntry{std::move(stripe), id};
   }
 }
@@ -53,13 +56,14 @@ bool Victims::is_much_older(Stamp other, Stamp own) const {
   return other != kNoStamp && (own == kNoStamp || age(other) > kStealAgeRatio * age(own));
 }
 
-// One scan notes the oldest sixteenth of the frames, and later calls take from that list. Use only
-// makes a frame younger, so the first unchanged one on the list is still the oldest.
+// One scan caches the oldest 1/16 of the frames for later calls. An access only makes a frame
+// newer, so the oldest cached frame whose time is unchanged is still the oldest overall.
 std::optional<Victims::AgedFrame> Victims::oldest_frame(SizeClass own, Stamp limit,
                                                         std::span<const uint32_t> passed) {
   constexpr size_t kNotedShare = 16;
   constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
-  const auto stamp_of = [&](uint32_t frame) -> Stamp {  // It is 0 for a frame that must stay.
+  // Returns a frame's last-access time, or 0 if the frame must not be evicted.
+  const auto stamp_of = [&](uint32_t frame) -> Stamp {
     const EvictionOrder::FrameUse& use = order_.frame(frame);
     const bool stays =
         use.busy > 0 || use.size_class == own || std::ranges::count(passed, frame) > 0;

@@ -1,6 +1,6 @@
-// The one way to choose the block that leaves DRAM next. The caller says whose it must be, by the
-// quotas, or of which size. The policy says which: a plan that is in force (planned_order.h), and
-// then the order of use (eviction_order.h). It evicts nothing.
+// Victims chooses the next block to evict from DRAM, but evicts nothing itself. The caller may ask
+// for a block of a given tenant or size class. An active eviction plan (planned_order.h) is
+// consulted first, and then the access order (eviction_order.h).
 // Threads: any.
 #pragma once
 
@@ -19,18 +19,22 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // With neither a tenant nor a size, only what a plan gives up is a victim.
+  // A Query restricts the choice of victim. With neither a tenant nor a size class, only an active
+  // eviction plan can supply one.
   struct Query {
-    Stamp limit = kNoStamp;  // A block that was used since then is none, unless it is unwanted.
+    // Blocks accessed at or after this time are spared, unless they are marked evict-first.
+    Stamp limit = kNoStamp;
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
-    bool spares_wanted = false;  // The room is not needed yet.
+    // If true, blocks that the plan retains are spared, because the space is not needed yet.
+    bool spares_wanted = false;
   };
-  std::optional<LockedEntry> next(const Query& query);  // an idle block
-  // Returns a query that holds for a whole batch of victims of this size: it ends where another size
-  // has an older block. There is none while a quota or a plan may prefer other blocks.
+  // Returns the next victim, which is neither leased nor pinned, with its stripe locked.
+  std::optional<LockedEntry> next(const Query& query);
+  // Returns a query for evicting several blocks of one size class in a row, until another class has
+  // the oldest block. Returns nullopt while a quota or the plan may prefer other victims.
   std::optional<Query> batch_query(SizeClass size_class) const;
-  // Returns whether the block is idle, and was last used before the limit.
+  // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
     return !stripe->entry(id).busy() && order_.stamp_of(stripe, id) < limit;
   }
@@ -55,19 +59,21 @@ class Victims {
   int64_t num_blocks(const Shape& shape) const { return order_.num_blocks(shape); }
   Stamp oldest_of(SizeClass size_class) const { return order_.first_of(size_class).stamp; }
   Stamp oldest_except(SizeClass size_class) const { return order_.oldest_stamp(size_class); }
-  // Returns whether another size's oldest block is old enough for that size to lose a frame.
+  // Returns whether another size class's oldest block is so much older than this class's oldest
+  // that the other class should give up a frame.
   bool is_much_older(Stamp other, Stamp own) const;
   bool is_busy(uint32_t frame) const {
     return order_.frame(frame).busy.load(std::memory_order_relaxed) > 0;
   }
-  // Returns the idle frame of another size whose last use is the oldest, with the stamp of that use.
   using AgedFrame = std::pair<Stamp, uint32_t>;
+  // Returns the least recently used idle frame of another size class, with its last-access time.
+  // The frames in `passed` are skipped.
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // The last use of the blocks that go next. Under a plan a victim is worth as much as a block of
-  // the age at which LRU would evict.
+  // Returns the last-access time of the next victim. Under an active plan, a victim counts as at
+  // least as old as the blocks that LRU would be evicting.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -81,14 +87,15 @@ class Victims {
   Quotas& quotas_;
   PlannedOrder& planned_;
   std::atomic<uint64_t> num_frame_scans_{0};
-  // What a size class knows of the frames of the others.
+  // OldFrames caches one size class's search for old frames in the other classes.
   struct OldFrames {
-    std::vector<AgedFrame> noted;  // the oldest frames, the very oldest last
+    std::vector<AgedFrame> noted;  // Lists the least recently used frames, with the oldest last.
     Stamp none_before = 0;         // A search found no frame older than this.
-    uint32_t skips = 0;            // calls until the next search; busy frames may be idle by then
+    // This many calls skip the search. It is then repeated, since busy frames may have become idle.
+    uint32_t skips = 0;
   };
   std::mutex mutex_;
-  std::array<OldFrames, kLargeClass + 1> old_frames_;  // guarded by mutex_
+  std::array<OldFrames, kLargeClass + 1> old_frames_;  // Guarded by mutex_.
 };
 
 }  // namespace kvstore
