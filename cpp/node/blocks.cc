@@ -5,9 +5,10 @@
 namespace kvstore {
 namespace {
 
-// What an audit has counted in the stripes.
+// An audit recounts these totals from the entries, and compares them with the running counters.
 struct AuditCounts {
-  std::map<NamespaceId, std::pair<int64_t, int64_t>> by_namespace;  // blocks, bytes
+  // Each pair holds a namespace's block count and byte count.
+  std::map<NamespaceId, std::pair<int64_t, int64_t>> by_namespace;
   std::vector<uint32_t> busy_by_frame;
   uint64_t slots = 0, blocks = 0, leases = 0, pinned = 0, in_tier = 0;
   int64_t evictable = 0;
@@ -64,7 +65,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
               options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {
-  // The blocks that a tier restores get stamps before this one, also where batches only count.
+  // New blocks must be more recent than those restored from the SSD, so the clock starts at the
+  // current time even if it only counts calls afterwards.
   if (tier != nullptr) clock.skip_to(BatchClock::at(now));
 }
 
@@ -112,7 +114,7 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
   return listed;
 }
 
-// What changes during a stripe's resync is logged, and follows with the next call.
+// Changes made during a stripe's resync are logged, and the next call returns them.
 std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
@@ -139,7 +141,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   return all;
 }
 
-// Unless the tier admits every block, a new one may last only as long as it is in DRAM.
+// The SSD extends the reported eviction age only if it admits every block. Otherwise a new block
+// may be lost as soon as it leaves DRAM.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
   const Stamp victim = victims.next_stamp(BatchClock::at(now));
@@ -163,7 +166,9 @@ uint64_t Blocks::mean_block_bytes() const {
   return blocks == 0 ? 0 : pool_.taken_bytes() / blocks;
 }
 
-// Overdue blocks are room too, but not for a tenant at its quota. With a tier, a put only demotes.
+// Returns how much can be put before a block that the plan retains is lost. There is no limit with
+// an SSD tier, where victims are only demoted, or while blocks past their LRU age can be evicted
+// and no tenant is at its quota.
 uint64_t Blocks::spare_bytes(Nanos now) const {
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());

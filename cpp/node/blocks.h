@@ -1,6 +1,7 @@
-// The parts that keep a node's blocks, wired together, and the few calls that need several of them.
-// A part holds only those above it in the list. table.h has the life of a block, and stripe.h the
-// locking rules. Threads: any. No part has a thread, reads a clock or waits; node.h does that.
+// Blocks owns the components that manage a node's blocks, and implements the few calls that span
+// several of them. Each component references only those declared before it. See table.h for a
+// block's life cycle and stripes/stripe.h for the locking rules.
+// Threads: any. The components start no threads and never wait for space or I/O; Node does that.
 #pragma once
 
 #include "node/eviction_hints.h"
@@ -18,27 +19,31 @@ class Blocks {
   Pool& pool_;
 
  public:
-  // `seed` is that of the keys' hash. The tier may be null.
+  // `seed` seeds the hash function for keys. `tier` is null on a node without an SSD tier.
   Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& options, uint64_t seed,
          Nanos now);
 
-  // Returns kOk with a granted slot, kExists after touching the block, kStale or kOutOfSpace.
+  // Reserves a slot for one block, evicting if necessary. Returns kOk with the slot in `taken`,
+  // kExists if the block is already stored (it is then touched), kStale or kOutOfSpace.
   Status reserve(const BlockKey& key, const Namespace& space, uint32_t version, uint64_t length,
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
-  // Grants free slots to a put's leading new blocks, under one lock. It evicts nothing, and leaves
-  // all other blocks to reserve().
+  // This fast path gives free slots to a put's leading new blocks, locking the pool only once. It
+  // evicts nothing, and leaves the remaining blocks to reserve().
   void reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
                     GrantBatch* grants);
-  void note_refusal(const BlockKey& key, const Namespace& space);  // A put has found no room.
+  // Records that a put found no space for this block, so that a later miss can be explained.
+  void note_refusal(const BlockKey& key, const Namespace& space);
   std::vector<Listed> list(const Namespace& space) const;
-  // The first call is a resync. A large one takes several calls, and all but the last have more.
+  // Returns the changes not yet reported to this master. The first call starts a full resync, which
+  // may take several calls; `*has_more` is true until the last of them.
   std::vector<StripeChanges> take_changes(size_t master, bool* has_more);
   NodeLoad load(Nanos now) const;
-  uint64_t free_bytes() const;  // These two are as in NodeLoad.
+  // free_bytes() and spare_bytes() compute the NodeLoad fields of the same names.
+  uint64_t free_bytes() const;
   uint64_t spare_bytes(Nanos now) const;
-  uint64_t mean_block_bytes() const;  // in DRAM
-  // Describes the first contradiction between the parts, given how many grants and leases the
-  // sessions hold. It is exact only while nothing runs.
+  uint64_t mean_block_bytes() const;  // The mean covers only the blocks in DRAM.
+  // Describes the first inconsistency between the components, or returns an empty string. `grants`
+  // and `leases` are the sessions' totals. The result is reliable only while the node is idle.
   std::string audit(uint64_t grants, uint64_t leases) const;
 
   BatchClock clock;

@@ -1,6 +1,8 @@
-// The changes that each master has not been sent yet. A change is logged under the lock that covers
-// it, so a master's index can be late but does not stay wrong. It also notes why blocks
-// have gone, for this node and for the masters. Threads: any.
+// ChangeLog queues, for each master, the block changes that have not been reported yet. A change is
+// logged under the same stripe lock that covers it, so a master's index may lag but always
+// converges. The log also records why blocks were dropped, so that the node and the masters can
+// explain misses.
+// Threads: any.
 #pragma once
 
 #include "hit_stats/eviction_records.h"
@@ -12,7 +14,7 @@ namespace kvstore {
 
 struct StripeChanges {
   uint32_t stripe = 0;
-  bool whole = false;  // It is a resync: the events name all blocks of the stripe.
+  bool whole = false;  // True for a resync, in which `events` lists every block of the stripe.
   StripeItems<BlockEvent> events;
   StripeItems<EvictionRecord> eviction_records{};
 };
@@ -29,7 +31,7 @@ class ChangeLog {
       if (log.synced) log.events.push_back({key, tier});
     }
   }
-  // The block has left the last tier, or was not let in.
+  // Records why a block has left its last tier or was refused.
   void add_eviction_record(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
                            Cause cause) {
     const EvictionRecord eviction_record{block_name(key, space.seed), cause};
@@ -43,13 +45,15 @@ class ChangeLog {
   bool is_synced(const LockedStripe& stripe, size_t master) const {
     return logs_[stripe][master].synced;
   }
-  // If the result is `whole`, the caller adds the stripe's blocks.
+  // Takes a stripe's unreported changes. If the result has `whole` set, a resync is due, and the
+  // caller must add all of the stripe's blocks.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
             std::exchange(log.eviction_records, {})};
   }
-  void resync(std::optional<size_t> master = std::nullopt) {  // Without a master it means all.
+  // Schedules a full resync for one master, or for all masters and watchers if none is given.
+  void resync(std::optional<size_t> master = std::nullopt) {
     if (!master) watches_.lose_all();
     stripes_.for_each([&](const LockedStripe& stripe) {
       for (size_t i = 0; i < kMastersMax; ++i) {
@@ -60,7 +64,7 @@ class ChangeLog {
 
   Watches& watches() { return watches_; }
 
-  // With NodeOptions::log_evictions it also keeps the keys that were evicted from the last tier.
+  // Remembers a key that was evicted from its last tier, if NodeOptions::log_evictions is set.
   void add_evicted(const BlockKey& key) {
     if (!log_evictions_) return;
     const std::lock_guard lock(mutex_);
@@ -72,9 +76,10 @@ class ChangeLog {
   }
 
  private:
-  static constexpr size_t kEventsMax = 16384;  // A longer log is dropped for a resync.
+  // A log that outgrows this limit is discarded, and the stripe is resynced instead.
+  static constexpr size_t kEventsMax = 16384;
   struct Log {
-    bool synced = false;  // The master has everything that came before `events`.
+    bool synced = false;  // True if the master was sent every change that precedes `events`.
     StripeItems<BlockEvent> events;
     StripeItems<EvictionRecord> eviction_records;
   };
@@ -84,7 +89,7 @@ class ChangeLog {
   Watches watches_;
   PerStripe<std::array<Log, kMastersMax>> logs_;
   std::mutex mutex_;
-  std::vector<BlockKey> evicted_;  // guarded by mutex_
+  std::vector<BlockKey> evicted_;  // Guarded by mutex_.
 };
 
 }  // namespace kvstore

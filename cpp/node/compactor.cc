@@ -3,7 +3,7 @@
 namespace kvstore {
 namespace {
 
-// A frame's slots stay out of use until its last block has left.
+// Withholds a frame's free slots while the frame is being emptied, so that no put refills them.
 struct WithheldSlots {
   ~WithheldSlots() {
     for (const SlotId slot : slots) pool.free(slot);
@@ -27,7 +27,8 @@ bool Compactor::free_frame(SizeClass size_class) {
   return false;
 }
 
-// A large block may reach into other frames, so the holes must hold more than one frame's blocks.
+// Returns whether all of a frame's blocks are idle and fit elsewhere. A large block may extend into
+// other frames, so more than one frame of free space may be needed.
 bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
   uint64_t outside = 0;
   for (const Pool::Occupant& occupant : occupants) {

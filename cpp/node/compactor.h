@@ -1,6 +1,7 @@
-// Empties a frame by moving its blocks into free slots of their class, so that another size can have
-// it. Under quotas a tenant's victims leave holes between other tenants' blocks, which must stay.
-// Threads: any. It has no thread and never waits.
+// Compactor frees a frame for another size class by moving its blocks into free slots elsewhere.
+// Quotas make this necessary: evicting one tenant's blocks leaves holes between other tenants'
+// blocks, which must stay.
+// Threads: any. The class has no thread of its own and never waits.
 #pragma once
 
 #include "node/table.h"
@@ -11,7 +12,8 @@ class Compactor {
  public:
   Compactor(Segment& segment, Pool& pool, const Stripes& stripes, BlockTable& table)
       : segment_(segment), pool_(pool), stripes_(stripes), table_(table) {}
-  // Fails if the frames that it tries have blocks in use, or the class has too few holes.
+  // Empties one frame of the size class. Returns false if the candidate frames have blocks in use,
+  // or if the class has too few free slots.
   bool free_frame(SizeClass size_class);
 
  private:

@@ -34,11 +34,12 @@ bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Sp
   for (const Namespace*& space : demoted) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (!ref) continue;
-    if (retain == true) tier_index_.tier()->touch(*ref, stamp, 1);  // as PlannedOrder::judge does
+    // A retained block counts as accessed now, as in PlannedOrder::classify().
+    if (retain == true) tier_index_.tier()->touch(*ref, stamp, 1);
     if (retain)
       tier_index_.tier()->classify(*ref,
                                    *retain ? EvictionClass::kRetain : EvictionClass::kEvictFirst);
-    std::swap(space, demoted.front());  // The next key is likely in the same one.
+    std::swap(space, demoted.front());  // The next key is probably in the same namespace.
     return true;
   }
   return false;

@@ -1,6 +1,6 @@
-// Takes a plan's verdicts to the blocks of both tiers (eviction/planned_order.h). A plan knows no
-// namespaces, so a verdict holds for its key in all of them.
-// Threads: any. REQUIRES (all): no stripe is locked.
+// EvictionHints applies the adaptive policy's hints to the blocks in DRAM and on SSD
+// (eviction/planned_order.h). A hint carries no namespace, so it applies to its key in any of them.
+// Threads: any. REQUIRES: callers hold no stripe lock.
 #pragma once
 
 #include "eviction/planned_order.h"
@@ -15,12 +15,12 @@ class EvictionHints {
       : stripes_(stripes), namespaces_(namespaces), planned_(planned), tier_index_(tier_index) {}
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
-  // Returns whether the block is held. Without a verdict it only looks. `place` orders the blocks of
-  // one time.
   using Spaces = std::vector<const Namespace*>;
+  // Applies the hint `retain`, if given, and returns whether the node holds the block. `demoted` is
+  // the result of spaces(). `place` breaks ties between blocks that get the same `now`.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
-  Spaces spaces() const;  // that may have demoted blocks
+  Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.
 
  private:
   const Stripes& stripes_;

@@ -3,13 +3,13 @@
 namespace kvstore {
 namespace {
 
-// A reserve costs hit ratio, so by default it is small: for each size at most this much memory,
-// this many slots, and this share of the size's blocks.
+// Keeping slots free lowers the hit ratio, so the default reserve is small. For each block size it
+// is limited by these three: a byte count, a slot count, and 1/16 of that size's blocks.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// Verdicts may follow the put that needs them, or wait for a grace. So a wanted block goes only when no more
-// than this share of the reserve is left.
+// Evict-first hints may arrive late or be deferred by a grace period. Background eviction therefore
+// spares retained blocks until only 1/4 of the free-slot reserve is left.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -43,17 +43,17 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
 std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
                                                       const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // A slot beyond the reserves is free space, also on a node that evicts.
+  // Any tenant may take a free slot that the reserves do not need, even on a node that is evicting.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
       unreserved_bytes() >= length &&
       (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
-  if (growing()) return take_slot(length, limits);  // It evicts nothing yet.
+  if (growing()) return take_slot(length, limits);  // A growing pool evicts nothing.
   const Quotas::MayEvict hint = victims_.may_evict(*tenant);
   if (hint == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
   if (hint == Quotas::MayEvict::kNothing) return std::nullopt;
-  // The tenant pays for its slot with its own blocks, of whatever size they are.
+  // The tenant must free the space by evicting its own blocks, which may be of any size.
   for (uint64_t freed = 0;;) {
     if (freed >= length) {
       if (auto taken = pool_.take(length)) return taken;
@@ -67,10 +67,11 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
-// Evicts something that helps a block of this shape. It fails if all of that is busy or too young.
+// Takes one eviction step towards a free slot of this shape. Returns false if all candidates are
+// leased, pinned or too recent.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (growing() || table_.num_evictable() == 0) return false;
-  // Nothing is evicted for a block that would not fit beside the busy ones.
+  // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
   if (static_cast<int64_t>(shape_bytes(shape)) + table_.busy_bytes() >
       static_cast<int64_t>(pool_.capacity_bytes()))
     return false;
@@ -78,24 +79,27 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // A frame is taken only if every block in it is older than our own oldest.
+  // Another size class loses a frame only if all its blocks are older than this class's oldest.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
   if (evict_one({limits.stamp, nullptr, own}, limits)) return true;
-  // No younger block is evicted in place of one that waits for the tier.
+  // If the victim is only waiting for the SSD's write backlog, do not evict a newer block instead.
   if (!limits.unwritten && tier_index_.behind()) return false;
-  if (limits.only_demotes && own_oldest != kNoStamp) return false;  // The tier has refused it.
+  // This size class had a victim, but the SSD tier refused it.
+  if (limits.only_demotes && own_oldest != kNoStamp) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
-  // The oldest blocks share their frames with busy ones, so any frame that can be emptied will do.
+  // The oldest blocks share their frames with leased or pinned blocks, so fall back to any frame
+  // that can be emptied.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
     if (evict_frame(frame, limits)) return true;
   }
   return false;
 }
 
-// Frees a frame of another class that has one to spare beyond its reserve. It is stuck if blocks in
-// use prevent that although the holes add up to several frames: further victims would not help.
+// Frees a frame by compacting another size class that has a frame's worth of holes beyond its
+// reserve. Returns kStuck if the holes add up to several frames but blocks in use prevent the
+// compaction; evicting more would then not help.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -113,7 +117,8 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
 }
 
-// A victim may be of any size, so its room may reach this shape only by compaction.
+// Evicts a block of an over-quota tenant. Victims may be of any size class, so compaction is tried
+// first to turn the holes they leave into a free frame.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                                bool spares_wanted) {
   if (!victims_.has_quotas()) return false;
@@ -124,7 +129,8 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   });
 }
 
-// As with a quota, a victim may be of any size.
+// Evicts the adaptive plan's next victim. Victims may be of any size class, so compaction is tried
+// first to turn the holes they leave into a free frame.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!victims_.plan_decides()) return false;
   const Compacted compacted = compact_for(shape);
@@ -143,23 +149,25 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Empties the frame of another class whose youngest block is the oldest. The frame with the oldest
-// block would be a bad choice: the slots beside that block were refilled last.
+// Empties the least recently used frame of another size class, judged by each frame's newest block.
+// The frame with the oldest block would be a bad choice, because that block's neighbours were
+// replaced most recently.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
-  constexpr size_t kTries = 16;  // at frames that are busy, or were used meanwhile
+  // Several frames are tried, since a candidate may be in use or have just been accessed.
+  constexpr size_t kTries = 16;
   std::vector<uint32_t> passed;
   while (passed.size() < kTries) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // The limit spares a younger block that begins in another frame and has a part in this one.
+    // The time limit spares a newer block that starts in another frame and extends into this one.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
   return std::ranges::any_of(passed, [&](uint32_t frame) { return evict_frame(frame, limits); });
 }
 
-// Evicts the blocks of a frame, after checking that all of them can go. Returns whether all went.
+// Evicts all blocks of a frame, after checking that each is evictable. Returns true on success.
 bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   if (victims_.is_busy(frame)) return false;
   const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
@@ -177,7 +185,8 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   return !occupants.empty();
 }
 
-// Under a plan a full tier gets no unwanted block.
+// Demotes a block if possible, and drops it from DRAM. A block that the active plan marks
+// evict-first is not written to a full SSD.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   const Tier* const tier = tier_index_.tier();
   const bool is_given_up =
@@ -194,6 +203,10 @@ bool Evictor::write_back(EntryRef ref) {
   return !stripe->entry(id).live() || demote(stripe, id, {}) != Outcome::kTierBehind;
 }
 
+// Copies a block to the SSD tier. The copy runs unlocked, so it can race with a removal:
+//   1. demote() reserves SSD space, leases the block and unlocks the stripe.
+//   2. A client removes the block. The lease keeps its slot from being reused.
+//   3. demote() relocks, sees the removal and aborts the write, so the block does not reappear.
 Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   Tier* const tier = tier_index_.tier();
   if (tier == nullptr) return Outcome::kMayDrop;
@@ -202,7 +215,7 @@ Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const Evicti
   if (tier_index_.find(stripe, name)) return Outcome::kMayDrop;
   if (!tier->admits(name.fingerprint(), entry.has(Entry::kUsedAgain | Entry::kKept)))
     return Outcome::kRefused;
-  // These two may throw bad_alloc, so they come before anything is reserved.
+  // record() and extents() may throw bad_alloc, so they run before any SSD space is reserved.
   BlockRecord record = table_.record(stripe, id, name.space);
   const Extents extents = pool_.extents(entry.slot, record.length);
   const Tier::Room room = tier->reserve(record.length, name.space, !limits.unwritten);
@@ -234,21 +247,24 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
 
-// Evicts a batch of blocks for the reserve, where their order of use alone decides. Large blocks
-// have many sizes in one class, so their number says nothing of the room. Returns whether any went.
+// Refills a reserve with several victims at once, if no quota or plan affects the order. Returns
+// whether any block was evicted. The large size class is excluded: its blocks vary in size, so
+// their count does not determine the space freed.
 bool Evictor::evict_batch(const Shape& shape) {
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
-  constexpr uint64_t kVictimsMax = 32;  // Other threads may free slots meanwhile.
+  // Batches are small, because other threads may free slots meanwhile.
+  constexpr uint64_t kVictimsMax = 32;
   const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
   uint64_t gone = 0;
   while (gone < wanted && evict_one(*query, {})) ++gone;
   return gone > 0;
 }
 
-// A frame of another size goes before a size's own oldest block if all of that frame is older.
-// That way a new chain does not lose its tail to its own reserve.
+// A size class first takes a frame from another class, if that whole frame is older than its own
+// oldest block. Otherwise refilling the reserve could evict the suffix of a prompt that was just
+// put.
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
@@ -256,7 +272,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // With a tier a wanted block is only demoted.
+      // Without an SSD tier, evicting a retained block loses it, so wait for evict-first hints
+      // while enough of the reserve is left.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -267,7 +284,7 @@ bool Evictor::refill_reserves() {
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
-    all &= found;  // A size whose blocks are all busy does not starve the others.
+    all &= found;  // If one block size has no victims, the other sizes are still refilled.
   }
   return all;
 }
@@ -279,7 +296,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// The reserve is not free space. Nor is what a node that evicts has left over in its frames.
+// Free space excludes the reserves. A node that is already evicting reports none, since it has only
+// fragments left.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

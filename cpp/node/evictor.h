@@ -1,6 +1,7 @@
-// Makes room in the pool. It takes each victim from eviction/victims.h, demotes
-// that block if the tier admits it, and drops it from the table. It also moves frames between sizes.
-// Threads: any. It has no thread and never waits.
+// Evictor frees space in the DRAM pool. It gets each victim from eviction/victims.h, demotes the
+// block if the SSD tier admits it, and drops it from the table. It also moves frames between size
+// classes.
+// Threads: any. The class has no thread of its own and never waits.
 #pragma once
 
 #include "eviction/victims.h"
@@ -8,11 +9,12 @@
 
 namespace kvstore {
 
-// What eviction may do for a put.
+// EvictionLimits restricts which blocks may be evicted to make space for a put.
 struct EvictionLimits {
-  Stamp stamp = kNoStamp;     // No block that was used since then is evicted.
-  bool unwritten = false;     // If the tier is behind, blocks are evicted without a demotion.
-  bool only_demotes = false;  // A block that the tier refuses stays.
+  Stamp stamp = kNoStamp;  // Blocks accessed at or after this time are not evicted.
+  // If true, victims are dropped without demotion while the SSD has a write backlog.
+  bool unwritten = false;
+  bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
 };
 
 class Evictor {
@@ -20,20 +22,25 @@ class Evictor {
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
           Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
-  // Takes a slot, and evicts for it within the limits. The second one applies a tenant's quota.
-  // It also demotes blocks beyond the limits' stamp, so that a chain can outgrow the DRAM.
+  // Allocates a slot, evicting within `limits` if necessary. The overload with a tenant enforces
+  // its quota. That overload may also demote blocks newer than `limits.stamp`, so that a prompt can
+  // be larger than DRAM.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
-  // Evicts until every size in use has its reserve of free slots. Returns whether all have.
+  // Evicts until every block size in use has its reserve of free slots. Returns false if some size
+  // ran out of victims.
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  uint64_t spare_bytes() const;  // of unwanted blocks, beyond those that the reserves are to take
-  // While memory is still being populated nothing is evicted, since more room is coming.
+  // Returns the bytes of evict-first blocks, minus what is needed to refill the free-slot reserves.
+  uint64_t spare_bytes() const;
+  // Nothing is evicted while the pool's memory is still being populated, since more space is
+  // coming.
   void set_growing(bool growing) { growing_.store(growing); }
   bool growing() const { return growing_.load(); }
-  // Writes a block to the tier and keeps it in DRAM. Returns false if the tier is behind.
+  // Writes a block to the SSD tier without evicting it. Returns false if the tier has a write
+  // backlog, in which case the caller should retry.
   bool write_back(EntryRef ref);
 
  private:
@@ -46,16 +53,17 @@ class Evictor {
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                         bool spares_wanted = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
-  std::optional<uint64_t> evict_one(const Victims::Query& query,
-                                    const EvictionLimits& limits);  // its bytes
+  // Evicts one block and returns its length in bytes, or nullopt if none could be evicted.
+  std::optional<uint64_t> evict_one(const Victims::Query& query, const EvictionLimits& limits);
   bool evict_batch(const Shape& shape);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
-  // These two release the lock while they copy.
+  // evict() and demote() release the stripe's lock while they copy the block.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;
-  uint64_t reserve_lacks(const Shape& shape) const;  // Returns a number of slots.
+  // Returns how many free slots are missing from this block size's reserve.
+  uint64_t reserve_lacks(const Shape& shape) const;
   uint64_t unreserved_bytes() const;
 
   Segment& segment_;

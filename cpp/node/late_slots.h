@@ -1,5 +1,9 @@
-// Keeps a slot out of use while a disk may still read into it. A promotion gives up at its deadline,
-// but nobody can recall a read, and a disk that hangs may answer after the node has ended.
+// LateSlots keeps a slot out of use while a disk read may still write into it, since a submitted
+// read cannot be cancelled:
+//   1. A promotion starts a read into a slot, and shares a Hold with the disk request.
+//   2. The disk hangs. The promotion times out and calls free_at_end().
+//   3. The read completes, possibly after the node is destroyed. Only then does the Hold free the
+//      slot.
 // Threads: any.
 #pragma once
 
@@ -11,15 +15,16 @@ namespace kvstore {
 
 class LateSlots {
   struct Shared {
-    std::shared_ptr<Segment> segment;  // It stays mapped for the last read.
-    std::mutex mutex;                  // It guards the rest.
-    Pool* pool = nullptr;              // It is null once the node has ended.
+    std::shared_ptr<Segment> segment;  // Keeps the pool mapped until the last disk read ends.
+    std::mutex mutex;                  // Guards the members below.
+    Pool* pool = nullptr;              // The pointer is null once the node is destroyed.
     uint64_t count = 0;
     std::condition_variable freed;
   };
 
  public:
-  // The promotion and the disk's requests share a hold.
+  // A promotion and its disk requests share one Hold. After free_at_end(), the slot is freed when
+  // the last of them drops its reference.
   class Hold {
    public:
     explicit Hold(const LateSlots& slots) : shared_(slots.shared_) {}

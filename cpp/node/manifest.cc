@@ -16,12 +16,12 @@ namespace {
 constexpr uint64_t kManifestMagic = 0x316C'6F6F'7076'6B00;
 constexpr uint32_t kManifestFormat = 1;
 
-// Every format begins with the first three.
+// Every version of the manifest format must begin with `magic`, `format` and `claimed`.
 struct ManifestStart {
   uint64_t magic = kManifestMagic;
   uint32_t format = kManifestFormat;
   uint32_t claimed = 0;
-  uint64_t bytes = 0;  // of all that follows
+  uint64_t bytes = 0;  // Counts the bytes that follow this struct.
   uint64_t checksum = 0;
 };
 

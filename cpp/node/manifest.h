@@ -1,6 +1,7 @@
-// The file in which a stopping node describes its pool for the next process (docs/restarts.md), and
-// the locks by which that process learns when a client has let go of the pool.
-// Threads: an object belongs to one at a time.
+// The manifest is the file in which a stopping node describes its DRAM pool, for a warm restart
+// (docs/restarts.md). This header also has the file locks through which the next process learns
+// that an old client has unmapped the pool.
+// Threads: each object is used by one thread at a time.
 #pragma once
 
 #include "memory/pool.h"
@@ -10,10 +11,11 @@
 
 namespace kvstore {
 
-// A manifest has its head, then so many namespaces and holds, and then the blocks, the oldest first.
+// A manifest consists of this header, `num_namespaces` ManifestNamespace records, `num_holds`
+// ManifestHold records, and then the blocks, oldest first.
 struct ManifestHead {
   uint64_t data_inode = 0;
-  uint64_t dram_bytes = 0;  // as it was asked for
+  uint64_t dram_bytes = 0;  // Holds the configured pool size, before any rounding.
   uint64_t pool_id = 0;
   uint64_t next_batch = 0;
   Nanos written = 0, expires = 0;
@@ -29,7 +31,7 @@ struct ManifestNamespace {
   }
 };
 
-// A slot that the clients with these locks may still read or write.
+// Describes a slot that old clients may still read or write. `locks` identifies their file locks.
 struct ManifestHold {
   Pool::Place place;
   std::vector<uint64_t> locks;
@@ -41,7 +43,7 @@ struct ManifestHold {
 struct ManifestBlock {
   Pool::Place place;
   BlockKey key;
-  uint32_t name_space = 0;  // its number in the manifest
+  uint32_t name_space = 0;  // Indexes the manifest's list of namespaces.
   uint64_t part_bytes = 0;
   Stamp stamp = 0;
   uint8_t replicas = 1, flags = 0;
@@ -62,7 +64,8 @@ class ManifestWriter {
     record.fields(*this);
     if (buffer_.size() >= kFlushBytes) flush();
   }
-  Descriptor finish(std::string* error);  // It is empty after an error.
+  // Returns the finished file. On failure, returns an empty descriptor and sets `*error`.
+  Descriptor finish(std::string* error);
 
   bool operator()(const auto& value) { return append_value(&buffer_, value), true; }
   bool list(const auto& items) { return append_list(&buffer_, items), true; }
@@ -79,14 +82,15 @@ class ManifestWriter {
 
 class Manifest {
  public:
-  // Each manifest can be claimed once, since the claimant changes the pool. Null with a reason.
+  // Opens and validates a manifest, or returns null and sets `*why`. A manifest can be claimed only
+  // once, because the claiming process goes on to modify the pool.
   static std::unique_ptr<Manifest> claim(const Descriptor& file, std::string* why);
   ~Manifest();
   Manifest(const Manifest&) = delete;
   Manifest& operator=(const Manifest&) = delete;
   const ManifestHead& head() const { return head_; }
 
-  // Reads the records after the head. A copy goes on from the same point.
+  // A Cursor reads the records after the header. A copy of it continues from the same position.
   class Cursor {
    public:
     explicit Cursor(std::string_view bytes) : reader_(bytes) {}
@@ -107,8 +111,9 @@ class Manifest {
 };
 
 uint64_t inode_of(int fd);
-// Opens the pool's file anew for one client, with a lock that has this number. The kernel keeps the
-// lock as long as anybody has that descriptor or a mapping of it. It is empty after an error.
+// Reopens the pool's file for one client, and locks the byte at offset `lock`. The kernel keeps the
+// lock as long as any process has that descriptor or a mapping of it. Returns an empty descriptor
+// on failure.
 Descriptor open_with_lock(int data_fd, uint64_t lock);
 bool is_locked(int data_fd, uint64_t lock);
 

@@ -12,20 +12,22 @@
 namespace kvstore {
 namespace {
 
-// Free memory that a growing pool keeps ready, and how often it looks.
+// A pool that grows on demand keeps this many free frames populated in advance.
 constexpr uint32_t kAheadFrames = 128;
 constexpr std::chrono::milliseconds kLookAtNeed{20}, kLookAtMemory{1000};
 
-// Background scrubbing: at most 16 MiB a second, a few thousandths of one core.
+// Background scrubbing checks at most 16 MiB per second, which costs under 1% of one core.
 constexpr std::chrono::milliseconds kScrubPause{250};
 [[maybe_unused]] constexpr uint64_t kScrubBytes = uint64_t{4} << 20;
 [[maybe_unused]] constexpr uint32_t kScrubBlocks = 1000;
 
 constexpr int kAudits = 10;
-constexpr Nanos kLookAgain = 10 * kMillisecond;  // while waiting for a lapsed lease's reader
+// A waiting put polls at this interval for events that send no signal, such as the end of a read
+// under an expired lease.
+constexpr Nanos kLookAgain = 10 * kMillisecond;
 
-// Names of grants, leases and tickets. One generator a thread, seeded by the kernel: a system call
-// per batch would cost as much as the batch.
+// Returns a random id for a grant, lease or ticket. Each thread has a generator seeded by the
+// kernel, because a system call per request would cost as much as the request itself.
 uint64_t next_random() {
   thread_local std::mt19937_64 generator(random_id().high);
   return generator();
@@ -42,7 +44,7 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
     kept_data = Descriptor(options.kept_pool[0]);
     kept = WarmRestart::claim(kept_data, Descriptor(options.kept_pool[1]), options, &why);
     if (kept == nullptr) {
-      kept_data.reset();  // The new pool needs its memory.
+      kept_data.reset();  // Release the old pool first, because the new pool needs the memory.
       add_notice("warning", "the kept pool is not used, and DRAM begins empty: " + why);
     }
   }
@@ -51,7 +53,8 @@ std::shared_ptr<Node> Node::open(const NodeOptions& options, std::string* error,
                        options.numa, options.host_root, kept_data.fd()},
                       error);
   if (segment == nullptr) return nullptr;
-  // In a forked child the threads are gone: what the parent owns is left alone.
+  // A forked child does not have the node's threads, so only the creating process destroys the
+  // node.
   return {new Node(std::move(segment), std::move(tier), options, std::move(kept)),
           [owner = getpid()](Node* node) {
             if (getpid() == owner) delete node;
@@ -109,11 +112,14 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
 
 Node::~Node() {
   stop();
-  tier_.reset();  // Its thread uses the index, and a late write reads the namespaces' digests.
+  // The tier is destroyed first: its thread uses the index, and a pending write reads the
+  // namespaces' digests.
+  tier_.reset();
 }
 
 void Node::stop() {
-  keep_pages_after_death();  // Clients free the pool only after a sudden death.
+  // Clients should free the pool's pages only after a crash, not after a clean stop.
+  keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
@@ -138,7 +144,7 @@ void Node::prefetch(KeySpan keys, const Namespace& space, const CallLimits& limi
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
   Namespace* const space = blocks_.namespaces.open(digest);
-  if (space == nullptr) return;  // nobody can put anything under it either
+  if (space == nullptr) return;  // A namespace that cannot be opened has no blocks to clear.
   clear(*space, version);
 }
 
@@ -156,7 +162,8 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// The masters know when a dead disk returns that it has been away.
+// If the journal is slow, a mark stored by the masters substitutes for it (stale_mark.h). A dead
+// disk needs no mark, because the masters detect on its return that it has been away.
 bool Node::make_removals_last(Nanos timeout) {
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
@@ -169,8 +176,8 @@ bool Node::make_removals_last(Nanos timeout) {
   return stale_mark_.is_stored();
 }
 
-// Every reply to a put and every report carries it, so it is worked out once a millisecond. Its
-// free space is always current, or a client's next put would overfill this node.
+// Every put reply and report includes the load, so the result is cached for a millisecond. The free
+// space is updated on every call, or a client's next put could overfill this node.
 NodeLoad Node::load(Nanos now) {
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
@@ -224,22 +231,22 @@ std::shared_ptr<LeaseBatch> Node::redeem(const Id& ticket, Session& session) {
 
 // ---- population --------------------------------------------------------------------------------
 
-// Keeps free memory ahead of the blocks. False: the node ends.
+// Waits until a growing pool needs more memory. Returns false if the node is stopping.
 bool Node::wait_for_need() {
   const auto needed = [this] {
     return num_sleeping_.load() > 0 || pool_.free_frames() < kAheadFrames;
   };
   std::unique_lock lock(mutex_);
   while (!stopping_ && !needed()) {
-    if (!std::exchange(enough_, true)) room_.notify_all();  // who waits for it to settle
+    if (!std::exchange(enough_, true)) room_.notify_all();  // Wakes the callers of settle().
     grow_.wait_for(lock, kLookAtNeed);
   }
   enough_ = false;
   return !stopping_;
 }
 
-// A pool that grows lives with its size while memory is short. Returns false if the node ends, and
-// with a reason if another pool finds memory short.
+// Checks that the host has memory for more frames. During a shortage, a growing pool waits, while a
+// fixed-size pool sets `*error` and returns false. Also returns false if the node is stopping.
 bool Node::wait_for_memory(std::string* error) {
   std::string shortage = segment_->shortage();
   if (shortage.empty()) return true;
@@ -274,16 +281,17 @@ void Node::stop_growing(std::string why) {
   room_freed();
 }
 
-// Frames of a kept pool are in use already, and only enter this process's page tables.
+// Faults in the pool's memory. After a warm restart, the first `kept_frames` frames are already in
+// use, and only need entries in this process's page tables.
 void Node::populate(uint32_t kept_frames, Copier& helpers) {
   constexpr uint32_t kStep = Segment::kFramesPerCheck;
   std::string error;
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
-    // The segment has populated frame 0 already.
+    // The memory checks start at frame 1, because the segment has already populated frame 0.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
-    // Several threads share the frames up to the next such check.
+    // With several threads, all frames up to the next memory check are populated in parallel.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
     count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
     if (!segment_->populate(frame, count, helpers, &error)) break;
@@ -305,11 +313,12 @@ std::string Node::failure() const {
   return grows_ ? "" : population_error_;
 }
 
-// ---- room --------------------------------------------------------------------------------------
+// ---- free space ---------------------------------------------------------------------------------
 
 void Node::room_freed() {
   frees_.fetch_add(1);
-  if (num_sleeping_.load() == 0) return;  // a sleeper counts itself before it looks at frees_
+  // No wakeup is lost, because a waiter increments num_sleeping_ before it reads frees_.
+  if (num_sleeping_.load() == 0) return;
   const std::lock_guard lock(mutex_);
   room_.notify_all();
 }
@@ -346,7 +355,8 @@ void Node::evict_in_background() {
       blocks_.evictor.refill_reserves();
       room_freed();
     } catch (const std::bad_alloc&) {
-      room_freed();  // without a reserve puts evict for themselves, and hear of it
+      // Waiting puts wake up and evict for themselves, so their callers see any allocation failure.
+      room_freed();
     }
     lock.lock();
     refills_done_ = wanted;
@@ -363,11 +373,11 @@ void Node::sweep_cleared() {
       const std::lock_guard lock(mutex_);
       return stopping_;
     });
-  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it is still due.
+  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the sweep is retried.
   }
   room_freed();
   const std::lock_guard lock(mutex_);
-  room_.notify_all();  // for settle()
+  room_.notify_all();  // Wakes the callers of settle().
 }
 
 void Node::end_expired(Nanos now) try {
@@ -386,14 +396,16 @@ void Node::scrub_in_background() {
     lock.unlock();
     sweep_cleared();
     end_expired(monotonic_now());
-#ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
+#ifndef __SANITIZE_THREAD__
+    // The scrubber deliberately reads slots that may be overwritten, and then discards the result.
+    // ThreadSanitizer would report that as a race.
     blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
 #endif
     lock.lock();
   }
 }
 
-// What stands in the way of room; what is overdue goes at once.
+// Revokes expired leases, and returns which unfinished puts and leases may still free space.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -404,8 +416,11 @@ Node::Outlook Node::look_for_room(Nanos now) {
   return outlook;
 }
 
-// The order tells what came after the attempt. A put goes from a change under way to what is
-// granted, to a change again, to the frees: looked at in this order, it is seen in one of them.
+// The state is read in the order in which a concurrent put changes it, so no put is missed:
+//   1. While the put reserves, it shows in num_changes_.
+//   2. While it writes, it shows in `granted`.
+//   3. While it commits, it shows in num_changes_ again.
+//   4. Afterwards it shows in frees().
 bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
@@ -418,11 +433,12 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    node_.granted_to_waiting_ -= std::exchange(own_, 0);  // the others may wait for this one
+    // This put stops waiting and will release its slots, so other puts may now wait for it.
+    node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
-  // A lapse gives no signal, nor does the end of a read under a lapsed lease, or a change that made
-  // no room.
+  // Polling is needed for three events that send no signal: a lease expires, a read under an
+  // expired lease ends, or a RoomChange ends without freeing space.
   look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
   if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
   return false;
@@ -481,8 +497,8 @@ uint64_t Node::stuck_bytes() {
   return bytes;
 }
 
-// The accounts are read one after the other: what differs only while something is under way agrees
-// at another look.
+// The counters are not read atomically, so a concurrent call can cause a false mismatch. The audit
+// therefore retries before it reports a problem.
 std::string Node::audit() {
   std::string problem;
   for (int look = 0; look < kAudits; ++look) {

@@ -1,9 +1,10 @@
-// A node inside a process: the shell around the core. It has the clock and the threads; what is
-// decided, is decided in pool, blocks and session.
+// Node is a storage node inside a process. It supplies the clock and the background threads, while
+// Pool, Blocks and Session make the decisions.
 //
-// Threads: any. Its own: one populates the memory, one evicts in the background, one scrubs and
-//   ends what has expired or was cleared, one frees the slots of a kept pool's clients, one prefetches, one works out the curve of hit ratios, and the copier's help with copies.
-// Owns: everything below it. It outlives its stores; a view keeps it alive.
+// Threads: any. The node has one thread each to populate memory, to evict, to scrub and clean up
+//   expired or cleared state, to free old clients' slots after a warm restart, to prefetch, and to
+//   compute the hit-ratio curve. The Copier's threads help with copies.
+// Ownership: the node owns its pool, tier and table. Stores and zero-copy views keep it alive.
 #pragma once
 
 #include "gpu/pool_pin.h"
@@ -23,38 +24,47 @@ namespace kvstore {
 
 class Node {
  public:
-  // Null with a reason. Returns at once: memory is populated in the background.
+  // Creates a node, or returns null and sets `*error`. The call does not wait for the pool's
+  // memory, which is populated in the background.
   static std::shared_ptr<Node> open(const NodeOptions& options, std::string* error,
                                     std::unique_ptr<Tier> tier = nullptr);
   ~Node();
   Node(const Node&) = delete;
   Node& operator=(const Node&) = delete;
 
-  // Forgets what a namespace had before this version, as all nodes of the cluster do.
+  // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // As BlockTable::clear. An upsert counter that skips a version also empties its namespace (values/upsert_counter.h).
+  // Works like BlockTable::clear(). If `space` is an upsert counter and skips a version, this node
+  // has missed upserts, and also drops the objects that they may have replaced
+  // (values/upsert_counter.h).
   uint32_t clear(Namespace& space, uint32_t to);
-  // Null if more namespaces, or sizes of parts, are in use than a node can name.
+  // Returns null if the node has reached its limit of namespaces or of distinct part sizes.
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // Leases of a ticket any session of this node has issued, for `session`.
+  // Gives `session` its own leases on the blocks of a ticket, which any session of the same
+  // namespace may have issued. Returns null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
-  Tier* tier() { return tier_.get(); }  // It may be null, as may the next two.
+  // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
+  Tier* tier() { return tier_.get(); }
   SsdTier* ssd_tier() { return dynamic_cast<SsdTier*>(tier_.get()); }
   Disks* ssd() { return ssd_tier() == nullptr ? nullptr : &ssd_tier()->disks(); }
-  const std::vector<std::string>& dead_disks() const { return dead_disks_; }  // as in NodeOptions
+  // Returns the disks' error messages if all disks failed at startup.
+  const std::vector<std::string>& dead_disks() const { return dead_disks_; }
   StaleMark& stale_mark() { return stale_mark_; }
-  // Returns whether a restart cannot undo the removals so far. Their caller has so much `patience`.
+  // Waits until all removals so far would survive a restart. Returns false if that cannot be
+  // ensured in time. `timeout` is the client's timeout, or 0 for the default.
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
-  PoolPin& pin() { return pin_; }  // for a GPU of this process
+  // Returns the object that page-locks the pool for this process's GPUs.
+  PoolPin& pin() { return pin_; }
   Blocks& blocks() { return blocks_; }
   OwnPlanner& planner() { return planner_; }
   HitStats& hit_stats() { return hit_stats_; }
-  Nanos ssd_wait() const { return ssd_wait_; }  // of a call that carries no deadline
+  // Returns how long a call without its own deadline waits for the SSD.
+  Nanos ssd_wait() const { return ssd_wait_; }
   PolicyKind policy() const { return holdings_.policy(); }
   Copier& copier() { return copier_; }
   SessionLimits& limits() { return limits_; }
@@ -62,38 +72,46 @@ class Node {
   ReportRounds& report_rounds() { return report_rounds_; }
   ReplicationState& replication() { return replication_; }
   NodeLoad load(Nanos now);
-  void apply(const wire::EvictionPlan& plan, Nanos now);  // of the leading master
+  // Applies the eviction plan that the leading master has sent.
+  void apply(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- restarts (node_restart.cc)
   bool keeps_pool() const { return keep_pool_ns_ > 0; }
-  uint64_t pool_id() const { return pool_id_; }  // It is never 0, and stays with a kept pool.
+  // The pool's id is never 0, and stays the same across a warm restart.
+  uint64_t pool_id() const { return pool_id_; }
   WarmRestart& warm_restart() { return warm_restart_; }
   Nanos keeps_pool_for() const { return keep_pool_ns_; }
-  // Without a cluster it serves the kept blocks at once. In one, member/restoration.h decides.
+  // Restores the previous process's blocks in a warm restart. A standalone node serves them at
+  // once; in a cluster, member/restoration.h decides when.
   void restore_kept();
   void serve_kept_blocks();
   bool is_restoring() const { return warm_restart_.pending() || (tier_ && tier_->held_back()); }
-  // Returns a descriptor of the pool for this session's client alone. Throws length_error.
+  // Returns a descriptor of the pool for this session's client only. Throws length_error on
+  // failure.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
-  // From now on a client that maps the pool keeps its slots when its session ends.
+  // Prepares for a warm restart: from now on, a client that maps the pool keeps its slots even
+  // after its session ends.
   void begin_keeping_pool();
   Nanos away_for() const { return limits_.keeping_pool.load() ? keep_pool_ns_ : 0; }
-  // Ends the node's work, and returns the manifest. REQUIRES: no server or store uses the node.
+  // Stops the node's threads and returns the manifest for a warm restart.
+  // REQUIRES: no server or store uses the node.
   Descriptor write_manifest(std::string* error);
 
-  // After anything that may have made room; after a put of blocks of `length` bytes.
+  // Wakes the puts that wait for space. Call this after anything that may have freed some.
   void room_freed();
+  // Wakes the evictor if free slots are running low. Call this after putting blocks of this length.
   void room_used(uint64_t length);
-  void step();  // Without threads, this does the eviction that they would have done meanwhile.
-  // Until eviction and sweeps have caught up and all memory is populated; false at the deadline.
+  void step();  // Runs the pending background eviction, for simulated nodes that have no threads.
+  // Waits until eviction, the cleanup after clears and memory population have caught up. Returns
+  // false on timeout.
   bool settle(Nanos deadline);
   bool populating() const { return blocks_.evictor.growing(); }
-  // Why a pool that does not grow has not reached its size; empty unless that has happened.
+  // Returns why a fixed-size pool could not get all its memory, or an empty string.
   std::string failure() const;
-  // Why a block of `length` bytes finds no room, for a person.
+  // Returns an error message that explains why there is no space for a block of `length` bytes.
   std::string describe_shortage(uint64_t length);
-  uint64_t num_granted();  // blocks of puts under way
+  uint64_t num_granted();  // Returns the number of slots reserved by unfinished puts.
   uint64_t stuck_bytes();
   std::string audit();
 
@@ -103,11 +121,11 @@ class Node {
   Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const NodeOptions& options,
        std::unique_ptr<Manifest> kept);
   struct Outlook {
-    uint64_t granted = 0;  // blocks of puts under way
-    Nanos lapse = kNever;  // when the first copying lease may be revoked
+    uint64_t granted = 0;  // Counts the slots reserved by unfinished puts.
+    Nanos lapse = kNever;  // The first read lease expires, and can be revoked, at this time.
   };
   Outlook look_for_room(Nanos now);
-  // How often room was made, by whatever means.
+  // Returns a counter that increases whenever space may have been freed.
   uint64_t frees() {
     return frees_.load() + blocks_.table.counters().evictions.load() +
            blocks_.tier_index.status().catch_ups;
@@ -132,7 +150,7 @@ class Node {
   std::shared_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;
-  PoolPin pin_;  // It ends before the pool and the segment.
+  PoolPin pin_;  // pin_ must be destroyed before pool_ and segment_.
   Blocks blocks_;
   OwnPlanner planner_{blocks_, segment_->bytes()};
   NodeHoldings holdings_;
@@ -150,40 +168,43 @@ class Node {
   const Nanos keep_pool_ns_;
 
   std::mutex load_mutex_;
-  // Guarded by load_mutex_.
+  // load_mutex_ guards the next three members.
   NodeLoad load_;
-  uint64_t load_taken_ = 0;  // the pool's taken bytes that load_ accounts for
+  uint64_t load_taken_ = 0;  // Holds the pool's allocated bytes as of the last update of load_.
   Nanos load_expires_ = 0;
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members from here to granted_to_waiting_.
   std::vector<std::weak_ptr<Session>> sessions_;
-  std::vector<std::shared_ptr<Session>> kept_sessions_;  // They outlive their clients' connections.
+  // Keeps sessions alive after their clients disconnect, so that the manifest can list their slots.
+  std::vector<std::shared_ptr<Session>> kept_sessions_;
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
   uint64_t refills_done_ = 0;
   bool stopping_ = false;
-  std::condition_variable room_;  // somebody may find room now
+  std::condition_variable room_;  // Signals that space may have been freed.
   uint64_t granted_to_waiting_ = 0;
   std::atomic<uint64_t> frees_{0};
-  std::atomic<uint32_t> num_changes_{0};   // RoomChange
-  std::atomic<uint32_t> num_sleeping_{0};  // in RoomWait::sleep
-  std::condition_variable evict_;          // the evicting thread has work
+  std::atomic<uint32_t> num_changes_{0};   // Counts the live RoomChange guards.
+  std::atomic<uint32_t> num_sleeping_{0};  // Counts the threads in RoomWait::sleep().
+  std::condition_variable evict_;          // Signals that the eviction thread has work.
   const bool grows_;
-  bool enough_ = false;              // guarded by mutex_: no more memory is needed now
-  std::condition_variable grow_;     // only to stop
-  bool warned_of_shortage_ = false;  // the populator's own
+  bool enough_ = false;  // True while a growing pool needs no more memory. Guarded by mutex_.
+  std::condition_variable grow_;     // Wakes the populator thread at shutdown.
+  bool warned_of_shortage_ = false;  // Only the populator thread uses this flag.
   std::thread populator_;
-  LivenessMark liveness_;  // It is tied to the evicting thread.
+  // Shows local clients that the node is alive for as long as the eviction thread runs.
+  LivenessMark liveness_;
   std::thread evictor_;
-  std::condition_variable scrub_;  // only to stop
+  std::condition_variable scrub_;  // Wakes the scrubber thread at shutdown.
   std::thread scrubber_;
-  std::condition_variable warm_restart_due_;  // only to stop
+  std::condition_variable warm_restart_due_;  // Wakes warm_restart_thread_ at shutdown.
   std::thread warm_restart_thread_;
 };
 
-// Around whatever takes or makes room: while one lives, nobody concludes that none will come.
-// REQUIRES: what makes room calls room_freed() before its end.
+// RoomChange is a scope guard around any operation that allocates or frees pool space. While one
+// exists, no waiting put concludes that the pool will stay full.
+// REQUIRES: an operation that frees space calls room_freed() before its guard is destroyed.
 class RoomChange {
  public:
   explicit RoomChange(Node& node) : node_(node) { node_.num_changes_.fetch_add(1); }
@@ -195,8 +216,10 @@ class RoomChange {
   Node& node_;
 };
 
-// One put that waits for room, from its first attempt to its last: attempt() before each, useless()
-// after one that failed, then sleep(). Of one thread at a time.
+// RoomWait tracks one put that waits for pool space. One thread at a time runs this loop:
+//   1. Call attempt(), and try to reserve slots.
+//   2. If that fails, call useless(), and give up if it returns true.
+//   3. Call sleep(), and repeat.
 class RoomWait {
  public:
   explicit RoomWait(Node& node) : node_(node), began_(monotonic_now()) {}
@@ -205,13 +228,14 @@ class RoomWait {
   RoomWait& operator=(const RoomWait&) = delete;
 
   void attempt() { frees_ = node_.frees(); }
-  // Whether the attempt would fail for ever: nothing that ends by itself (a put under way, a
-  // copying lease, memory still to be populated) stood in its way, then or since. Of puts that wait
-  // for one another alone, the last to ask is told so. `own` grants are the caller's.
+  // Returns true if waiting cannot help, because no unfinished put, expiring lease or memory
+  // population could free space. If puts wait only for each other, the last one to ask gets true,
+  // which breaks the deadlock. `own` is the number of slots that the caller has reserved.
   bool useless(uint64_t own);
-  // Time for the SSD to catch up is over: what it has not written goes all the same.
+  // Returns true once the put has waited long enough for the SSD's write backlog. Victims are then
+  // dropped without demotion.
   bool overdue(Nanos deadline) const;
-  // Until room was made since the attempt, or may have been, or the deadline.
+  // Sleeps until space may have been freed since attempt(), or until the deadline.
   void sleep(Nanos deadline);
 
  private:

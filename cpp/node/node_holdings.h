@@ -1,4 +1,4 @@
-// A node's blocks as the study of its demand sees them. Threads: any.
+// NodeHoldings gives the hit statistics a read-only view of a node's blocks. It is thread-safe.
 #pragma once
 
 #include "hit_stats/holdings.h"

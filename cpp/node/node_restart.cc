@@ -1,4 +1,5 @@
-// How a node takes over the pool of the process before it, and hands it on (node.h, warm_restart.h).
+// This file has Node's methods for a warm restart: taking over the previous process's pool, and
+// passing the pool on to the next process (node.h, warm_restart.h).
 #include <stdexcept>
 
 #include "node/node.h"

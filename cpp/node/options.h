@@ -1,5 +1,6 @@
-// The options of a node, each with its default. Python reads the defaults from here, and passes the
-// options by the names in fields(). kvstore/config.py and kvstore/node/options.py explain them.
+// NodeOptions defines a node's options and their defaults. Python reads the defaults from here, and
+// passes options by the names in fields(). kvstore/config.py and kvstore/node/options.py document
+// them.
 #pragma once
 
 #include "policy/policy.h"
@@ -9,30 +10,37 @@ namespace kvstore {
 struct NodeOptions {
   uint64_t dram_bytes = 0;
   bool lock_memory = false;
-  bool grow = false;  // Memory is populated as blocks need it, not all at the start.
+  bool grow = false;  // If true, memory is populated on demand instead of at startup.
   std::string huge_pages = "auto";
   std::string numa = "auto";
-  std::string host_root;        // Tests put made-up /proc and /sys files there.
-  uint64_t reserve_blocks = 0;  // free slots to keep for each size in use; 0 chooses by the size
-  double view_fraction = 0.25;  // of the pool
-  double pin_fraction = 1;      // of the pool, for each tenant
+  std::string host_root;  // Tests point this at a folder with fake /proc and /sys files.
+  // The evictor keeps this many slots free for each block size in use. Zero means automatic.
+  uint64_t reserve_blocks = 0;
+  double view_fraction = 0.25;  // Zero-copy views may hold this fraction of the pool.
+  double pin_fraction = 1;      // Each tenant may pin this fraction of the pool.
   Nanos lease_ns = 30'000 * kMillisecond;
-  Nanos grant_ns = 60'000 * kMillisecond;  // An older grant counts as stuck; 0 means the default.
-  Nanos timeout_ns = 0;                    // of the calls in this process that name none
+  // Slots that a put has not committed after this time count as stuck. Zero means the default.
+  Nanos grant_ns = 60'000 * kMillisecond;
+  Nanos timeout_ns = 0;  // In-process calls use this timeout unless they specify their own.
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
-  bool in_cluster = false;       // Batches follow the clock, so that ages compare between nodes.
-  std::vector<std::string> ssd;  // a folder on each device
-  uint64_t ssd_bytes = 0;        // of each
-  std::string ssd_admission = "all";  // or "reused"
-  double ssd_write_budget = 0;        // drive writes a day; 0 has no bound
-  bool io_uring = true;               // where the system has it
-  Nanos keep_pool_ns = 0;  // The pool can be handed to a process that starts within this time.
-  // The memory and the manifest of the last process's pool, or none. The node closes them.
+  // In a cluster, access times follow the clock, so that block ages are comparable between nodes.
+  bool in_cluster = false;
+  std::vector<std::string> ssd;       // Lists one folder for each SSD.
+  uint64_t ssd_bytes = 0;             // This capacity applies to each SSD separately.
+  std::string ssd_admission = "all";  // The SSD tier admits "all" blocks or only "reused" ones.
+  double ssd_write_budget = 0;        // Limits the drive writes per day. Zero means no limit.
+  bool io_uring = true;  // If true, disk I/O uses io_uring where the kernel supports it.
+  // A process that starts within this time after the node stops can take over its pool.
+  Nanos keep_pool_ns = 0;
+  // For a warm restart, holds two file descriptors: the previous pool's memory and its manifest.
+  // The node closes them.
   std::vector<int> kept_pool;
-  std::vector<std::string> dead_disks;  // If all of `ssd` have failed at the start, it says why.
-  bool threads = true;                  // A simulation has none, and calls Node::step() instead.
+  // Holds the error messages if every disk in `ssd` failed at startup.
+  std::vector<std::string> dead_disks;
+  // Simulations turn off the background threads, and call Node::step() instead.
+  bool threads = true;
 
   void fields(auto& c) {
     c("dram_bytes", dram_bytes)("lock_memory", lock_memory)("grow", grow);

@@ -8,10 +8,12 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kStepPause = 100 * kMillisecond;
-constexpr uint64_t kStepShare = 256;  // of the pool, that is put between two steps at most
+// The plan is updated whenever another 1/256 of the pool has been put, if not sooner.
+constexpr uint64_t kStepShare = 256;
 constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
-constexpr size_t kLog = 0;  // of the change log, which no master reads
+// A standalone node has no masters, so the planner reads the change log as master 0.
+constexpr size_t kLog = 0;
 
 }  // namespace
 
@@ -37,7 +39,8 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // After a clear the whole plan has to go, which takes many steps.
+    // After a clear, every block in the plan becomes a victim. This limit spreads that work over
+    // many steps.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {
@@ -54,7 +57,8 @@ void OwnPlanner::step(Nanos now) {
   due_bytes_.store(blocks_.table.counters().committed_bytes.load() + pool_bytes_ / kStepShare);
 }
 
-// What an overflowing log has lost, the plan's scrub finds.
+// Passes block arrivals and removals to the plan. If the change log has overflowed, Plan::scrub()
+// finds the lost changes later.
 void OwnPlanner::take_changes() {
   for (uint32_t number = 0; number < kStripes; ++number) {
     const StripeChanges changes =

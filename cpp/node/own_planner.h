@@ -1,7 +1,7 @@
-// The adaptive policy on a node without a master: the node runs the plan (policy/plan.h) over its
-// own matches, and follows it as it would a master's. With another policy it does nothing.
-// Threads: any. A match queues its keys, and a put does the work before it needs room. While nothing
-//   is put, a match does it now and then. Its mutex is taken outside all others.
+// OwnPlanner runs the adaptive policy's eviction plan (policy/plan.h) on a node without a master,
+// using the node's own prefix matches. Under other policies it does nothing.
+// Threads: any. A match only queues its keys, and the next put updates the plan before it needs
+//   space. Without puts, a match updates it occasionally. mutex_ is taken before all other locks.
 #pragma once
 
 #include "eviction/prompts.h"
@@ -17,7 +17,7 @@ class OwnPlanner final : public Plan::Store {
         on_(blocks.planned.on() && !blocks.clock.timed()) {}
   bool on() const { return on_; }
 
-  // REQUIRES (all): no stripe is locked.
+  // REQUIRES: callers of the next three methods hold no stripe lock.
   void add(wire::Prompt prompt, Nanos now);
   void before_put(Nanos now);
   std::string audit();
@@ -33,10 +33,12 @@ class OwnPlanner final : public Plan::Store {
   const uint64_t pool_bytes_;
   const bool on_;
   Prompts prompts_;
-  std::atomic<Nanos> due_{kNever};  // the next step; there is none before the first prompt
-  std::atomic<uint64_t> due_bytes_{UINT64_MAX};  // or once so many have been committed
+  // The next plan update is due at this time, which is kNever until the first prompt.
+  std::atomic<Nanos> due_{kNever};
+  // A plan update is also due when the node's committed bytes reach this total.
+  std::atomic<uint64_t> due_bytes_{UINT64_MAX};
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::unique_ptr<Plan> plan_;
   EvictionHints::Spaces spaces_;
   Nanos now_ = 0, scrubbed_at_ = 0;

@@ -3,11 +3,13 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;  // of the pool
+// Unread prefetched blocks may fill 1/4 of the pool, and a single batch 1/16.
+constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;
 constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
-// A load of the same blocks waits for their promotion, so that must not take long.
+// The timeout is short, because a get of the same blocks has to wait for the prefetch.
 constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
-constexpr size_t kPrefetchKeysMax = size_t{1} << 20;  // Further blocks are promoted by their loads.
+// Requests are not prefetched while more keys than this are queued; their gets promote on demand.
+constexpr size_t kPrefetchKeysMax = size_t{1} << 20;
 constexpr Nanos kPrefetchTtl = 60'000 * kMillisecond;
 constexpr std::chrono::milliseconds kLookAtReads{50};
 
@@ -19,7 +21,7 @@ Prefetcher::Prefetcher(Blocks& blocks, uint64_t pool_bytes, Promote promote)
       batch_bytes_max_(std::min(kPrefetchBatchBytes, pool_bytes / kPrefetchBatchShare)),
       promote_(std::move(promote)) {}
 
-// The touch keeps the tier from evicting the blocks meanwhile.
+// Queued blocks are marked as accessed, so that the SSD tier does not evict them while they wait.
 void Prefetcher::add(KeySpan keys, const Namespace& space) {
   if (!blocks_.table.any_demoted(keys, space, false)) return;
   const Nanos now = monotonic_now();
@@ -65,7 +67,7 @@ void Prefetcher::run() {
     try {
       promote(std::move(batch));
     } catch (const std::bad_alloc&) {
-      continue;  // The load promotes these blocks.
+      continue;  // Prefetching is optional; the get will promote these blocks itself.
     }
   }
 }
@@ -83,7 +85,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Later batches have later stamps, but an abandoned request must lose its tail first.
+// Touches the whole prompt after its last batch. Otherwise the suffix, promoted last, would be more
+// recent than the prefix, and an abandoned request would lose its prefix first.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -112,7 +115,8 @@ void Prefetcher::keep_unread(Batch* batch) const {
   });
 }
 
-// Requests are served about in order, so the oldest batches are looked at first.
+// Returns whether `bytes` more fit within the limit on unread blocks. The oldest batches are
+// rechecked first, because requests are served roughly in order.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
     return batch.keys.empty() || batch.expires < now;

@@ -1,9 +1,10 @@
-// Promotes the blocks of requests that wait in an engine's queue, so that their loads find them in DRAM.
+// Prefetcher promotes blocks from SSD while their requests wait in an engine's queue, so that the
+// later loads find them in DRAM.
 //
-// A long queue must not flush the DRAM. So the blocks that it has promoted, and that nobody has read
-// since, take at most a quarter of the pool. Later ones wait in their order until earlier ones are read.
-// After a minute a request counts as abandoned, and its blocks neither wait nor count any more.
-// Threads: any. Its own thread starts with the first block.
+// A long queue must not flush DRAM, so prefetched blocks that are still unread may fill at most a
+// quarter of the pool. Further blocks wait in order until earlier ones are read. After a minute a
+// request counts as abandoned, and its blocks neither wait nor count against the limit.
+// Threads: any. The prefetch thread starts on first use.
 #pragma once
 
 #include <deque>
@@ -21,17 +22,19 @@ class Prefetcher {
   Prefetcher(const Prefetcher&) = delete;
   Prefetcher& operator=(const Prefetcher&) = delete;
 
-  void add(KeySpan keys, const Namespace& space);  // It does not wait for the tier.
+  // Queues the blocks for promotion, and returns without waiting for the SSD.
+  void add(KeySpan keys, const Namespace& space);
   void stop();
 
  private:
-  // These blocks are promoted in one call.
+  // A Batch holds the blocks that are promoted in one call.
   struct Batch {
     const Namespace* space = nullptr;
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    std::vector<BlockKey> chain{};  // A request's last batch has all its keys.
+    // Holds all keys of the request if this is its last batch, and is empty otherwise.
+    std::vector<BlockKey> chain{};
   };
   void run();
   void promote(Batch batch);
@@ -43,9 +46,9 @@ class Prefetcher {
   Blocks& blocks_;
   const uint64_t unread_bytes_max_, batch_bytes_max_;
   const Promote promote_;
-  std::deque<Batch> unread_;  // Only the thread uses it.
+  std::deque<Batch> unread_;  // Only the prefetch thread accesses unread_.
   std::atomic<bool> stopping_{false};
-  std::mutex mutex_;  // It guards the rest.
+  std::mutex mutex_;  // Guards the members below.
   std::deque<Batch> waiting_;
   size_t num_waiting_keys_ = 0;
   std::condition_variable wake_;

@@ -11,8 +11,9 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies a block into its slot, where it is already if `bytes` is empty. Returns false if it differs
-// from what was put. One pass for all parts takes a sixth less CPU time than one for each of 4 KiB.
+// Copies a block into its slot, and returns whether its checksum matches. Empty `bytes` means that
+// the block was read directly into the slot. One CRC pass over the whole block takes a sixth less
+// CPU time than one pass per 4 KiB part.
 bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
@@ -34,16 +35,18 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
 
 struct Promoter::Promotion {
   size_t item;
-  size_t held_before;  // blocks of the batch before it that are in DRAM
+  size_t held_before;  // Counts the request's earlier blocks that were already in DRAM.
   BlockName name;
   TierBlock block;
   Stamp stamp = 0;
-  Pool::Taken slot{};                       // It is granted from the read's start until the commit.
-  std::shared_ptr<LateSlots::Hold> hold{};  // It is set if the tier may read into the slot.
+  Pool::Taken slot{};  // The slot is reserved from the start of the read until the commit.
+  // The hold is set if the disk may read directly into the slot.
+  std::shared_ptr<LateSlots::Hold> hold{};
   bool claimed = false;
 };
 
-// Releases the claims and the unused slots when the promotion ends, also on failure.
+// This scope guard frees unused slots and wakes the calls that wait for the same blocks, whether
+// the promotion succeeds or fails.
 struct Promoter::Claims {
   ~Claims() {
     for (Promotion& one : promotions) promoter.unclaim(one);
@@ -56,16 +59,17 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
                                    const CallLimits& limits, const OnRead& on_read) {
   BlockTable& table = blocks_.table;
   Leases leases(table);
-  // A call that is late already would take memory from others for nothing.
+  // A call that is past its deadline promotes nothing, since it would evict blocks for no benefit.
   if (limits.passed() || !limits.waits || !table.any_demoted(keys, space, run)) return leases;
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
-  std::vector<size_t> elsewhere;  // Other calls are promoting these.
+  std::vector<size_t> elsewhere;  // Lists the items that other calls are promoting.
   uint64_t bytes = 0;
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
     const Stamp stamp = make_stamp(batch, i);
-    // The whole batch is leased, so that a promotion does not evict another block of it.
+    // Blocks already in DRAM are leased, so that promoting the rest of the request cannot evict
+    // them.
     if (const auto here = table.lease(name, stamp, false)) {
       leases.entries.push_back(here->entry);
     } else if (auto block = blocks_.tier_index.use_demoted(name, stamp)) {
@@ -112,7 +116,7 @@ void Promoter::unclaim(Promotion& one) {
   released_.notify_all();
 }
 
-// It fails if another call is promoting the block, or has just done so.
+// Claims the right to promote a block. Fails if another call is promoting it, or has just done so.
 bool Promoter::claim(const BlockName& name) {
   const std::lock_guard lock(mutex_);
   return blocks_.table.tier_of(name) == TierKind::kDisk &&
@@ -129,7 +133,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
     wanted.push_back(one.block);
     claimed.push_back(&one);
   }
-  // While a disk owes reads into slots, buffers take the next ones, or it could hold the whole pool.
+  // While timed-out reads still hold slots, new reads go through staging buffers. Otherwise a hung
+  // disk could tie up the whole pool.
   const bool direct = late_slots_.count() == 0;
   const auto prepare = [&, began = monotonic_now()](size_t i) -> std::optional<TierReader::Target> {
     Promotion& one = *claimed[i];
@@ -138,7 +143,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
       return TierReader::Target{};
     one.hold = std::make_shared<LateSlots::Hold>(late_slots_);
     TierReader::Target target{{}, one.hold};
-    for (const Extent& extent : one.slot.extents)  // A large slot consists of whole pages.
+    // Rounding up to the disk's alignment is safe, because a large slot consists of whole pages.
+    for (const Extent& extent : one.slot.extents)
       target.pieces.emplace_back(segment_.data() + extent.offset, disk_aligned(extent.bytes));
     return target;
   };
@@ -154,7 +160,7 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
   tier.read(wanted, {limits.deadline, take, prepare, [&] { return limits.stopped(); }});
 }
 
-// Verifies and commits what the tier has read. Returns whether the block is in DRAM now.
+// Verifies and commits a block read from the SSD. Returns whether the block is now in DRAM.
 bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const uint8_t> bytes) {
   if (result == TierReader::Result::kMissed) return false;
   if (result == TierReader::Result::kLost ||
@@ -168,8 +174,9 @@ bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const u
   return committed;
 }
 
-// Waits only for what ends by itself: memory still to be populated, and a tier that is behind.
-// Otherwise it gives up later blocks of the batch, which are of no use without this one.
+// Allocates a slot for a promotion, waiting only for memory population or the SSD's write backlog.
+// If there is still no space, it releases the request's later blocks for eviction, since they are
+// useless without this one.
 bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& limits,
                          Leases* leases) {
   while (true) {
@@ -193,7 +200,7 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
   }
 }
 
-// Returns whether the block is in DRAM now. If it is not, the slot is free again.
+// Returns whether the block is now in DRAM. If not, its slot has been freed.
 bool Promoter::commit(const Promotion& one) {
   const BlockRecord& record = one.block.record;
   try {

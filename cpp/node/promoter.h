@@ -1,6 +1,8 @@
-// Promotes blocks from the lower tier to DRAM, where all readers find them.
-//
-//   claim → take a slot → read, straight into it if the tier can → verify → commit → lease
+// Promoter copies blocks from the SSD tier into DRAM, from which all reads are served:
+//   1. Claim the block, so that concurrent calls wait instead of reading it again.
+//   2. Allocate a slot and read the block, directly into the slot if the tier can.
+//   3. Verify the checksum, commit the block and lease it.
+//   4. Release the claim. Waiting calls then lease the block in DRAM.
 //
 // Threads: any. A call waits for the tier, and for other calls that promote the same blocks.
 #pragma once
@@ -17,7 +19,7 @@ class Promoter {
   Promoter(Segment& segment, Blocks& blocks, LateSlots& late_slots)
       : segment_(segment), blocks_(blocks), late_slots_(late_slots) {}
 
-  // Leases that keep the blocks of a call in DRAM while they live.
+  // Keeps the blocks of one promote() call leased in DRAM until this object is destroyed.
   struct Leases {
     explicit Leases(BlockTable& of) : table(of) {}
     Leases(Leases&& other) noexcept : table(other.table) {
@@ -29,13 +31,15 @@ class Promoter {
       for (const EntryRef entry : promoted) table.release(entry);
     }
     BlockTable& table;
-    std::vector<EntryRef> entries;  // These blocks were in DRAM, or another call has promoted them.
+    // These blocks were already in DRAM, or were promoted by another call.
+    std::vector<EntryRef> entries;
     std::vector<EntryRef> promoted;
   };
-  // Promotes as many blocks as find room by the deadline; with `run` it stops at the first miss.
-  // It promotes none if they exceed the limits' `ssd_bytes_max`.
-  // `on_read` gets a block as soon as it is leased, while the tier reads the next.
+  // An OnRead callback gets each promoted block as soon as it is leased, while the SSD reads the
+  // next.
   using OnRead = std::function<void(size_t item, const Found&)>;
+  // Promotes as many of the blocks as fit in DRAM before the deadline. With `run`, it stops at the
+  // first miss. If several blocks together exceed `limits.ssd_bytes_max`, none is promoted.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
 
@@ -55,7 +59,8 @@ class Promoter {
   Blocks& blocks_;
   LateSlots& late_slots_;
   std::mutex mutex_;
-  std::unordered_set<uint64_t> claimed_;  // fingerprints; guarded by mutex_
+  // Holds the fingerprints of the blocks being promoted. Guarded by mutex_.
+  std::unordered_set<uint64_t> claimed_;
   std::condition_variable released_;
 };
 

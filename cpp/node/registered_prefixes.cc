@@ -6,12 +6,14 @@
 namespace kvstore {
 namespace {
 
-// A stamp is stale once this share of the pool has been put since, or sooner. That is half of a grace
-// (policy/grace.h), which must cover a new block's ancestors.
+// A registered prefix is touched again at the latest after 1/64 of the pool has been put. That is
+// half a grace period (policy/grace.h), so the prefix of a new block stays protected too.
 constexpr uint64_t kStaleShare = 64;
-constexpr uint64_t kUsesPerPut = 8;  // A use evicts nothing, and so counts for less.
+// A byte read ages a prefix only 1/8 as much as a byte put, because reads evict nothing.
+constexpr uint64_t kUsesPerPut = 8;
 
-// Of all chains. A key takes 34 bytes, and at most as much again in reserve.
+// Returns the limit on the keys of all registered prefixes together. A key takes 34 bytes, or up to
+// twice that with spare vector capacity.
 size_t keys_max(uint64_t pool_bytes) {
   return std::clamp<size_t>(pool_bytes >> 14, 1 << 20, 1 << 23);
 }
@@ -32,7 +34,8 @@ void RegisteredPrefixes::note_touches(const Namespace& space, size_t blocks) {
   note_use(blocks * static_cast<uint64_t>(mean_bytes));
 }
 
-// A short chain costs little to stamp. A tenant with a quota evicts among its own blocks.
+// Returns whether the prefix's blocks must be touched again. A short prefix always is, since that
+// is cheap. A tenant with a quota evicts its own blocks, so its usage replaces the pool size.
 bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace& space,
                                   Nanos now) const {
   const Tenant* const tenant = space.tenant.load();
@@ -41,7 +44,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
                             : pool_bytes_;
   const Nanos life =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
-  // It varies, or a prompt's ranks would be stamped in one order, and the first would always lose.
+  // The threshold has jitter. Otherwise a prompt's ranks would always be refreshed in the same
+  // order, and the first rank's blocks would always be evicted first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= life ||
          used_bytes() - chain.used_bytes >= most;
@@ -80,7 +84,7 @@ bool RegisteredPrefixes::add(RegisteredPrefix& chain, const BlockName& name, siz
   return held;
 }
 
-// A key that is not held stays too, since its put may be under way.
+// A key is recorded even if the node does not hold its block, since the put may be in progress.
 void RegisteredPrefixes::append(RegisteredPrefix& chain, const BlockKey& key, size_t depth,
                                 bool held) {
   chain.keys.push_back(key);

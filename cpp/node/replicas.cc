@@ -42,7 +42,8 @@ void Replicas::remove_moved(std::span<const BlockKey> keys) {
 }
 
 std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
-  std::deque<std::pair<Stamp, wire::Offer>> all;  // A vector would move under a stripe's lock.
+  // A deque avoids the large reallocations that a vector would make under a stripe's lock.
+  std::deque<std::pair<Stamp, wire::Offer>> all;
   const auto add = [&](const BlockTable::Scanned& one) {
     const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
     if (scope != Scope::kReplicated || one.replicas > 1)
@@ -111,7 +112,7 @@ bool Replicas::refuses(const BlockKey& key, Nanos now) const {
 }
 
 std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nanos now) {
-  // With a lower tier, the blocks that make room are demoted and not lost.
+  // With an SSD tier, a replica may displace newer blocks too, since they are only demoted.
   const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
   auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
   if (taken) num_reserved_.fetch_add(1);
@@ -133,7 +134,7 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // The source took the age after `asked_at`, so the put was no earlier than this.
+  // The source measured the put's age after `asked_at`, so `put_at` is a lower bound on its time.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

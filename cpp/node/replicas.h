@@ -1,5 +1,6 @@
-// Both ends of a copy between nodes: the source offers and lends its blocks, and the destination
-// reserves and commits them. Threads: any. It reads no clock: `now` is an argument.
+// Replicas implements both ends of a block copy between nodes. The source offers blocks and leases
+// them for sending; the destination reserves slots and commits the copies.
+// Threads: any. The class reads no clock; callers pass `now`.
 #pragma once
 
 #include "node/evictor.h"
@@ -7,10 +8,10 @@
 
 namespace kvstore {
 
-// A block that is being sent to another node.
+// Describes a block that is being sent to another node.
 struct LentBlock {
   wire::CopiedBlock about;
-  EntryRef entry = kNoEntry;  // It is under a lease, unless it is demoted.
+  EntryRef entry = kNoEntry;  // Refers to the leased DRAM entry, or is kNoEntry for a block on SSD.
   Extents extents;
   std::optional<TierBlock> demoted;
   const Namespace* space = nullptr;
@@ -23,26 +24,34 @@ class Replicas {
            BlockTable& table, Evictor& evictor);
 
   // ---- the source
-  // The blocks that want more than one replica, those in DRAM, or all.
+  // Selects the blocks to offer: those that need several replicas, those in DRAM, or all.
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
-  std::vector<wire::Offer> offers(Scope scope, Nanos now) const;  // the youngest first
-  // Adds the block of every namespace that has this key, without touching it.
+  // Returns the blocks that other nodes could copy, the most recently used first.
+  std::vector<wire::Offer> offers(Scope scope, Nanos now) const;
+  // Appends the blocks with this key, from any namespace, to `lent`. Their access times do not
+  // change. The caller must call end_loan() for each.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
 
-  // ---- by key alone, as the master names blocks
-  // Marks blocks as used, since their replicas were.
+  // ---- orders from the master, whose keys carry no namespace
+  // Marks blocks as accessed because their replicas on other nodes were.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes blocks that a drain has moved. Pinned ones stay, since the copy may have lost its pin.
+  // Removes the blocks that a drain has copied to other nodes. Blocks with a persistent pin stay,
+  // since the copy may have lost the pin.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
-  bool holds_in_memory(const BlockKey& key) const;     // in any namespace
-  bool refuses(const BlockKey& key, Nanos now) const;  // after very many removals
-  // A copy keeps its age, so it evicts only what is older.
+  // Returns whether any namespace has a block with this key in DRAM.
+  bool holds_in_memory(const BlockKey& key) const;
+  // Returns true if copies of this key are refused for now, because its stripe has had too many
+  // recent removals to track individually.
+  bool refuses(const BlockKey& key, Nanos now) const;
+  // Allocates a slot for an incoming replica. The replica keeps its original age, so it may
+  // displace only older blocks.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
-  // As BlockTable::commit(). REQUIRES: it is called within timing.copies.copy_ttl of `asked_at`.
+  // Commits an incoming replica, with the same results as BlockTable::commit().
+  // REQUIRES: at most timing.copies.copy_ttl has passed since `asked_at`.
   Status commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at);
   void abort(SlotId slot);
   uint64_t num_reserved() const { return num_reserved_.load(); }

@@ -7,8 +7,10 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kPullBytesMax = uint64_t{8} << 20;
-constexpr uint64_t kPullsPerSecond = 50;          // Short pulls keep clients' waits short.
-constexpr Nanos kRateCredit = 20 * kMillisecond;  // A copy's own time counts towards its pause.
+// Copies are split into many small transfers, so that client requests never wait long behind one.
+constexpr uint64_t kPullsPerSecond = 50;
+// Up to this much of a copy's own duration is deducted from the rate limiter's pause.
+constexpr Nanos kRateCredit = 20 * kMillisecond;
 
 }  // namespace
 
@@ -42,7 +44,8 @@ std::array<uint64_t, wire::kCopyReasons> ReplicationState::copied_bytes() const 
 
 // ---- hot blocks --------------------------------------------------------------------------------
 
-// Two threads may lose a count between them, which only delays a copy.
+// Counts a read and returns the new count. Racing threads may lose an increment, which only delays
+// the replication of a hot block.
 uint32_t ReplicationState::count(uint64_t name) {
   std::atomic<uint32_t>& entry = reads_[name % kCounters];
   const auto tag = static_cast<uint32_t>(name >> 40) << 8;

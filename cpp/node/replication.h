@@ -1,7 +1,7 @@
-// What a node's server, its reporter and its puller share about copies between nodes: the copy
-// rate, the blocks that are hot, and whether the node drains.
+// ReplicationState holds what a node's server, reporter and puller share about copies between
+// nodes: the rate limit, the hot blocks and the state of a drain.
 //
-// Threads: any. No clock in here: `now` is an argument.
+// Threads: any. The class reads no clock; callers pass `now`.
 #pragma once
 
 #include <array>
@@ -17,18 +17,19 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // A block is hot for a host that reads it kHotReads times within a window, and hot in all if
-  // other hosts read it kBusyReads times.
+  // A block is hot for one remote host after kHotReads reads by that host within a time window. It
+  // is hot cluster-wide after kBusyReads reads by all remote hosts together.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
-  // Without this call the node is in no cluster. A rate of zero has no bound.
-  // REQUIRES: it is called once.
+  // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.
+  // REQUIRES: join() is called at most once.
   void join(uint64_t host, uint64_t bytes_per_second);
   bool joined() const { return host_.load(std::memory_order_acquire) != 0; }
 
-  // ---- the copy rate, which bounds what comes and what goes together
-  uint64_t pull_bytes() const;            // the most that one pull should move
-  Nanos pace(uint64_t bytes, Nanos now);  // Counts them, and returns the pause that follows.
+  // ---- the rate limit, shared by incoming and outgoing copies
+  uint64_t pull_bytes() const;  // Returns the most bytes to fetch from a node in one request.
+  // Charges `bytes` to the rate limit, and returns how long to pause before the next copy.
+  Nanos pace(uint64_t bytes, Nanos now);
   void count_copied(wire::CopyReason reason, uint64_t bytes) {
     copied_bytes_[static_cast<size_t>(reason)].fetch_add(bytes, std::memory_order_relaxed);
   }
@@ -43,22 +44,25 @@ class ReplicationState {
 
   // ---- draining
   struct Drain {
-    uint32_t number = 0;  // It is zero while the node does not drain.
+    uint32_t number = 0;  // The number identifies the drain, and is zero if none is running.
     Replicas::Scope scope = Replicas::Scope::kReplicated;
     wire::DrainProgress progress;
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  void begin_drain(Replicas::Scope scope);  // That of a drain under way may be wider, and stays.
+  // Starts a drain. If one is already running, the wider of the two scopes applies.
+  void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // The master names the blocks that other nodes have taken over, anew in each survey of the drain.
+  // Records blocks that the master reports as moved to other nodes. Each new replica scan of the
+  // drain replaces the list.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
-  std::vector<BlockKey> take_moved();  // There are none unless an operator has begun the drain.
+  // Takes the list of moved blocks, which is empty unless an operator started the drain.
+  std::vector<BlockKey> take_moved();
 
   // ---- a dry run of a drain
   struct DryRun {
-    uint32_t number = 0;  // It is zero unless one is under way.
+    uint32_t number = 0;  // The number identifies the dry run, and is zero if none is running.
     wire::DrainStage stage = wire::DrainStage::kNone;
     wire::DryRun result{};
   };
@@ -66,7 +70,8 @@ class ReplicationState {
   void begin_dry_run();
   void end_dry_run(wire::DrainStage stage, const wire::DryRun& result = {});
 
-  std::atomic<uint64_t> member_records{0};  // as in the last reply of a master
+  // Identifies the cluster's membership as of the latest reply from a master.
+  std::atomic<uint64_t> member_records{0};
 
  private:
   static constexpr size_t kCounters = size_t{1} << 16;
@@ -76,10 +81,10 @@ class ReplicationState {
   std::atomic<uint64_t> bytes_per_second_{0};
   std::atomic<bool> draining_{false};
   std::array<std::atomic<uint64_t>, wire::kCopyReasons> copied_bytes_{};
-  // An entry has 24 bits of a name and 8 of its count. A later name overwrites an earlier one.
+  // Each entry packs a 24-bit hash tag and an 8-bit read count. A collision overwrites the entry.
   std::vector<std::atomic<uint32_t>> reads_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   Nanos paid_until_ = 0;
   std::vector<wire::HotBlock> hot_;
   Drain drain_;

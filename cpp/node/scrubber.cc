@@ -48,7 +48,8 @@ std::optional<uint64_t> Scrubber::scrub_next() {
   block.parts = parts;
   bool good = false;
   stripe.without_lock([&] { good = intact(block); });
-  // If the slot was reused meanwhile, its generation has changed and the result means nothing.
+  // If the slot was reused during the unlocked check, its generation differs and the result is
+  // ignored.
   if (entry.live() && entry.slot == block.slot &&
       stripe->header(id).generation.load() == block.generation) {
     table_.counters().scrubbed.fetch_add(1, std::memory_order_relaxed);

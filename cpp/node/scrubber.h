@@ -1,6 +1,6 @@
-// Checks blocks in DRAM against their checksums, and drops the bad ones. It does so when a reader
-// asks, and in the background, so that bad memory is found before somebody needs it.
-// Threads: any, but scrub() on one at a time.
+// Scrubber verifies the checksums of blocks in DRAM, and drops corrupt blocks. It runs at a
+// reader's request, and also in the background, to find bad memory before a client needs it.
+// Threads: any, but only one at a time may call scrub().
 #pragma once
 
 #include "node/table.h"
@@ -11,13 +11,15 @@ class Scrubber {
  public:
   Scrubber(Segment& segment, const Stripes& stripes, BlockTable& table)
       : segment_(segment), stripes_(stripes), table_(table) {}
-  bool check(const Found& leased);  // Returns whether the block is good.
-  // Checks the next blocks up to either bound. It takes no lease, so eviction never waits for it.
+  bool check(const Found& leased);  // Returns whether the block is intact, and drops it if not.
+  // Verifies the next blocks until either limit is reached. Scrubbing takes no leases, so it never
+  // delays eviction.
   void scrub(uint64_t bytes_max, uint32_t blocks_max);
 
  private:
   bool intact(const Found& block) const;
-  std::optional<uint64_t> scrub_next();  // Returns the bytes, or nothing at the end of a stripe.
+  // Verifies one block and returns its length, or nullopt at the end of a stripe.
+  std::optional<uint64_t> scrub_next();
 
   Segment& segment_;
   const Stripes& stripes_;

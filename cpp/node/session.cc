@@ -20,9 +20,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // The whole chain is touched, the part the engine already had included, the head as the youngest:
-  // a parent never becomes older than its child. From the head down, so that this holds at every
-  // moment too. Of a long head only the last block is; its chain's stamp stands for the rest.
+  // A put touches its whole prefix, including the blocks that it skips, so that a parent is never
+  // older than its child. Touching from the first block onwards keeps that true at every moment.
+  // For a registered long prefix only the last block is touched, and new blocks inherit its access
+  // time.
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), head = keys.first(request.skip - left_out);
@@ -45,7 +46,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = registered && lacks_room;
     const KeySpan skipped = whole ? KeySpan(registered->keys) : head;
-    batch->skipped.reserve(skipped.size() + count);  // for begin_grace()
+    // The extra capacity lets begin_grace() append the new keys without allocating.
+    batch->skipped.reserve(skipped.size() + count);
     batch->skipped.assign(skipped.begin(), skipped.end());
     if (whole) batch->skipped_depth = registered->depths.front();
   }
@@ -62,14 +64,17 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   return batch;
 }
 
-// Returns false if this attempt was aborted before it arrived, or has arrived twice.
+// Returns false if the put is a duplicate, or if its abort overtook it:
+//   1. A client sends a reserve request, times out, and aborts on another connection.
+//   2. The abort arrives first, and close() records the attempt id in given_up_.
+//   3. The reserve request arrives and is refused here, so no slots leak.
 bool Session::begin_attempt(const Id& attempt) {
   const std::lock_guard lock(mutex_);
   return std::ranges::find(given_up_, attempt) == given_up_.end() &&
          !grants_.contains(attempt.high) && reserving_.insert(attempt.high).second;
 }
 
-// Adds an item without a slot for each new block, last used at the batch clock's time `used_at`.
+// Adds an item for each block to be put, with the last-access time `used_at` and no slot yet.
 void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const {
   const size_t count = request.keys.size() - request.skip;
   batch->items.resize(count);
@@ -85,7 +90,7 @@ void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantB
   }
 }
 
-// Records the grants, or frees them if the attempt or the session has ended meanwhile.
+// Records the put's reserved slots, or frees them if the put or the session has ended meanwhile.
 void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
   const std::lock_guard lock(mutex_);
   if (reserving_.erase(batch->id.high) == 0 || over_) {
@@ -95,7 +100,7 @@ void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
   }
 }
 
-// Returns whether its last block is held.
+// Touches the blocks of a prefix, and returns whether the node holds the last one.
 bool Session::touch_prefix(KeySpan head, size_t first_depth, uint64_t number) {
   bool held = true;
   blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
@@ -107,7 +112,7 @@ bool Session::touch_prefix(KeySpan head, size_t first_depth, uint64_t number) {
   return held;
 }
 
-// A put that finds its chain unknown names it with the keys that it has.
+// Returns the put's registered prefix. An unknown prefix is rebuilt from the keys in the request.
 RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   const uint64_t id = request.after.value_or(request.prefix_id());
   if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
@@ -124,7 +129,8 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// An unknown part that gets keys begins anew, and stays unknown until it is named whole.
+// If the message extends an unknown prefix, a new one is started from its keys. Replies keep
+// reporting it as unknown until the client registers it from the beginning.
 wire::Chained Session::name_chain(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -142,7 +148,7 @@ wire::Chained Session::name_chain(const wire::Chain& message, Nanos now) {
   return answer;
 }
 
-// REQUIRES: mutex_ held.
+// REQUIRES: mutex_ is held.
 std::shared_ptr<GrantBatch> Session::find_grants(const Id& attempt) const {
   const auto at = grants_.find(attempt.high);
   const bool found = at != grants_.end() && at->second->id == attempt && !at->second->given_up;
@@ -174,7 +180,7 @@ void Session::abort_slots(const GrantBatch& batch) {
   }
 }
 
-// REQUIRES: the batch is not among the session's.
+// Frees a put's slots and fails its blocks. REQUIRES: the batch is not in grants_.
 void Session::give_up(GrantBatch& batch) {
   batch.given_up = true;
   abort_slots(batch);
@@ -185,9 +191,10 @@ void Session::give_up(GrantBatch& batch) {
 
 bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten) {
   if (stuck_bytes(now) > limits_.stuck_bytes_max) return false;
-  const std::lock_guard lock(mutex_);  // the batch is known to the session by now
+  const std::lock_guard lock(mutex_);  // Other threads can now reach the batch via grants_.
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;
-  // A new number: else everything used since the first try would be too young to make room.
+  // The retry takes a new access time. Otherwise every block accessed since the first try would be
+  // too recent for this put to evict.
   const uint64_t number = batch.put_at = blocks_.clock.next(now);
   if (!batch.skipped.empty())
     batch.parent_held = touch_prefix(batch.skipped, batch.skipped_depth, number);
@@ -236,7 +243,7 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
   }
   for (size_t i = 0; i < batch->items.size(); ++i) {
     if (results[i] == Status::kExists && batch->version != space_.version.load()) {
-      results[i] = Status::kStale;  // what was held then has been cleared since
+      results[i] = Status::kStale;  // The block existed at reserve time, but was cleared since.
     }
     GrantBatch::Item& item = batch->items[i];
     if (results[i] == Status::kOutOfSpace) blocks_.note_refusal(item.key, space_);
@@ -348,7 +355,8 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     }
     return true;
   });
-  if (!run) {  // a run was asked for, and counted, by the match before
+  // A prefix lookup is not counted here, because the preceding match already counted it.
+  if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
     blocks_.table.counters().hits.fetch_add(hits, std::memory_order_relaxed);
@@ -386,13 +394,13 @@ Released Session::release(LeaseBatch& batch) {
   return Released::kHeld;
 }
 
-// REQUIRES: mutex_ held, nobody reading.
+// Releases the batch's leases. REQUIRES: mutex_ is held, and no read is in progress.
 void Session::let_go(LeaseBatch& batch, bool revoked) {
   batch.ended = true;
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // The client of a revoked view may live, and go on reading.
+  // A revoked view still needs the pool's pages, because its client may be alive and reading.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -420,13 +428,14 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // A cluster's client names its tickets with zeros at the end (cluster_reader.cc).
+  // The lowest bit is set to distinguish this ticket from a multi-node ticket, whose low bits are
+  // zero (client/cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }
 
 std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
-  if (ticket == Id{}) return nullptr;  // what a lease nobody asked a ticket of carries
+  if (ticket == Id{}) return nullptr;  // A zero id would match every lease without a ticket.
   const std::lock_guard lock(mutex_);
   for (const auto& [id, batch] : leases_) {
     if (batch->ticket == ticket) return batch;
@@ -435,7 +444,7 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // The issuer's lease is held open meanwhile, so that there is something to share.
+  // Starting a read keeps the issuer's leases from ending while they are duplicated.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
@@ -470,7 +479,7 @@ bool Session::pin_until(const BlockKey& key, Nanos deadline, bool soft) {
   return true;
 }
 
-// REQUIRES: mutex_ is held.
+// Drops the pin records of removed blocks once there are many. REQUIRES: mutex_ is held.
 void Session::sweep_pins() {
   if (pins_.size() + timed_keys_.size() < pins_max_) return;
   const auto is_gone = [&](const BlockKey& key) { return !blocks_.table.holds(key, space_); };
@@ -486,8 +495,10 @@ void Session::forget_pins(const BlockKey& key) {
   timed_keys_.erase(key);
 }
 
-// A pin whose block another session has removed still takes its unpin, which would otherwise end the
-// kept pin of a later block with that key.
+// An unpin is matched with the session's own pin even if that block is gone:
+//   1. Session A pins a block, and session B removes it.
+//   2. B puts the same key again, with a persistent pin.
+//   3. A's unpin consumes its stale pin, and leaves B's persistent pin alone.
 bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
   {
     const std::lock_guard lock(mutex_);
@@ -504,7 +515,7 @@ bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
   return ended;
 }
 
-// ---- time and end ------------------------------------------------------------------------------
+// ---- expiry and shutdown ------------------------------------------------------------------------
 
 size_t Session::revoke_overdue(Nanos now) {
   const std::lock_guard lock(mutex_);
@@ -533,8 +544,8 @@ uint64_t Session::stuck_bytes(Nanos now) const {
   return bytes;
 }
 
-// Ends copying leases, or all; what is being read goes with its last reader.
-// REQUIRES: mutex_ held.
+// Revokes the session's leases, including zero-copy views if `views` is set. A lease that is being
+// read ends when its last read does. REQUIRES: mutex_ is held.
 void Session::let_go_of(bool views) {
   std::vector<std::shared_ptr<LeaseBatch>> ending;
   for (const auto& [id, batch] : leases_) {

@@ -1,14 +1,14 @@
-// A peer's standing at a node: the grants and leases it holds, and nothing else of it.
+// A Session holds one client's state at a node: its *grants* (slots reserved for writing), its
+// *leases* (blocks held for reading) and its pins.
 //
-// Grants and leases are taken and ended by the batch, under one name. A grant's name is random (an
-// attempt id): a late commit or abort finds nothing and is refused. A lease is (block, generation);
-// a *copying* lease may be revoked once its deadline has passed and nobody is reading by it, a
-// *view* never ends but by release. Overdue grants end by commit or abort only: their memory stays
-// out of use and is counted as stuck.
+// Grants and leases are taken and released in batches, each with one id. A put's attempt id is
+// random, so a late commit or abort matches nothing and is refused. A lease covers one generation
+// of a block. A *copying* lease may be revoked after its deadline if no read is in progress, while
+// a zero-copy *view* lasts until it is released. An expired grant ends only by commit or abort;
+// until then its memory stays out of use and counts as stuck.
 //
-// Threads: any; one mutex a session, taken before the table's. No clock in here: `now` is an
-//   argument.
-// Owns: what it names. end() gives back everything but views, end_all() those too.
+// Threads: any. The session's mutex is taken before any stripe's lock. The class reads no clock.
+// Ownership: end() releases everything except views, and end_all() releases the views too.
 #pragma once
 
 #include <deque>
@@ -28,24 +28,29 @@
 
 namespace kvstore {
 
-// Bounds and counts shared by all sessions of a node.
+// All sessions of a node share these limits and counters.
 struct SessionLimits {
   Nanos lease = NodeOptions{}.lease_ns;
   Nanos grant = NodeOptions{}.grant_ns;
   uint64_t view_bytes_max = 0;
-  uint64_t stuck_bytes_max = 0;  // per session; beyond it nothing more is granted
+  // A session gets no more slots while its expired, uncommitted puts hold more bytes than this.
+  uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  std::atomic<uint32_t>* num_needs = nullptr;  // of the segment's tail; hits and views count there
-  // The pool goes to the next process, so clients that map it keep their slots beyond their sessions.
+  // Points to the shared counter that stops clients from freeing the pool's pages if the node dies.
+  // Leased prefix hits and zero-copy views increment it.
+  std::atomic<uint32_t>* num_needs = nullptr;
+  // True while the node stops for a warm restart. Clients that map the pool then keep their slots
+  // after their sessions end.
   std::atomic<bool> keeping_pool{false};
-  // Later, upserts may pass this node by (member/membership_lease.h).
+  // After this time the node's membership may have expired, so it may have missed upserts
+  // (member/membership_lease.h).
   std::atomic<Nanos> listed_until{kNever};
 };
 
 class Session {
  public:
-  // What it puts is cut into parts of `part_bytes`, the last one shorter.
+  // The session's blocks are checksummed in parts of `part_bytes`; the last part may be shorter.
   Session(Blocks& blocks, Namespace& space, SessionLimits& limits,
           uint64_t part_bytes = kOpaquePartBytes, PartSizeId part_size = 0)
       : blocks_(blocks),
@@ -61,87 +66,96 @@ class Session {
   uint64_t part_bytes() const { return part_bytes_; }
 
   // ---- put: reserve → write → commit | abort
-  // Grants what it can. An item without room is kOutOfSpace, and with it, in a chain, all that
-  // follow. Null: the name is in use, or was given up already, by a message that was quicker.
+  // Reserves slots for as many blocks as fit. A block that does not fit gets kOutOfSpace, as do all
+  // later blocks of a chain. Returns null if the attempt id is in use or was already aborted.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, Nanos now);
-  // REQUIRES: it has a depth for each key.
+  // Registers or extends a long prefix. REQUIRES: `message` has one depth for each key.
   wire::Chained name_chain(const wire::Chain& message, Nanos now);
-  // The put of that name; null: none, or it is ending.
+  // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Tries again for the items left kOutOfSpace, the chain being the youngest again; true if any was
-  // granted. `unwritten`: what the disk has no time for goes, too.
+  // Retries the blocks that got kOutOfSpace, after touching the whole chain again. Returns whether
+  // any progress was made. `unwritten` allows dropping victims that the SSD has no time to write.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
-  // Commits the granted items before `end` and gives up the others with `otherwise`; an item with
-  // an unwritten part is given up as kCancelled. Returns the items' results, or nothing if there is
-  // no such attempt. Neither call changes the batch's statuses, which a request that waits for room
-  // on another connection may be reading.
+  // Commits the reserved blocks before index `end`, and aborts the rest with the status
+  // `otherwise`. An incompletely written block gets kCancelled. Returns each block's result, or
+  // nullopt if the put is unknown or still being written.
+  // Neither commit() nor abort() changes the batch's statuses, because a request that waits for
+  // space on another connection may be reading them.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
   bool abort(const Id& id);
-  // Between begin_write (true) and end_write the slots stay granted, whatever ends the put: bytes
-  // are on their way into them. A commit meanwhile is refused.
+  // After begin_write() returns true, the slots stay reserved until end_write(), even if the put is
+  // aborted, because bytes are still arriving. A commit in between is refused.
   bool begin_write(GrantBatch& batch);
-  bool end_write(GrantBatch& batch);  // true: that made room
-  // The put of that name, for whoever ends it: nobody else finds it, or begins to write, from now
-  // on. What is not there yet is given up before it comes. `written`: nobody is at it; else it ends
-  // with them.
+  bool end_write(GrantBatch& batch);  // Returns true if this freed an aborted put's slots.
+  // Closes a put to new writes and lookups, and returns it for the caller to commit or abort.
+  // `*written` is false if a write is still in progress; the put then ends with that write. For an
+  // unknown attempt id, returns null and refuses that put if it arrives later.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
-  // Leases every key that is held; with `run`, only the leading run; with `begin_read` as if that
-  // had been called, so that not even the shortest lease can lapse before. With `defers` it lists the
-  // demoted blocks, which count as requested when they are asked for again.
+  // Leases the requested blocks that are in DRAM. `run` stops at the first miss. `begin_read` also
+  // starts a read, so that the lease cannot expire first. `defers` lists the blocks that are on
+  // SSD, which count as requested only when the client asks for them again.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      Nanos now, bool begin_read = false, bool defers = false);
-  std::shared_ptr<LeaseBatch> leases(uint64_t id) const;  // null: released, or revoked
-  // Between begin_read (true) and end_read nothing under the lease moves.
+  // Returns the leases with this id, or null if they were released or revoked.
+  std::shared_ptr<LeaseBatch> leases(uint64_t id) const;
+  // After begin_read() returns true, the leased blocks stay in place until end_read().
   bool begin_read(LeaseBatch& batch);
-  bool end_read(LeaseBatch& batch);  // true: that made room
+  bool end_read(LeaseBatch& batch);  // Returns true if this completed a pending release.
   Released release(LeaseBatch& batch);
-  // Copying leases become views, within the bound; false if it is reached or the lease is gone. A
-  // guess that views will be wanted takes no more than half of it.
+  // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended
+  // or view_bytes_max would be exceeded. Speculative views (`guess`) may use only half that limit.
   bool make_view(LeaseBatch& batch, bool guess = false);
-  Id ticket(LeaseBatch& batch, const Id& name = {});  // A name of zero is drawn here.
-  // Leases of the same blocks for another session, if this one has issued `ticket` and still holds
-  // it.
+  // Returns a ticket with which another process can read these blocks. A new ticket gets the id
+  // `name`, or a random id if `name` is zero.
+  Id ticket(LeaseBatch& batch, const Id& name = {});
+  // Returns the leases for which this session issued `ticket`, or null if it no longer holds them.
+  // Another session can share them through adopt().
   std::shared_ptr<LeaseBatch> find_ticket(const Id& ticket);
   std::shared_ptr<LeaseBatch> adopt(Session& issuer, LeaseBatch& batch, Nanos now);
 
-  // ---- pins: they end with the session, unless they are to be kept or have a deadline
+  // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  void set_pin_owner(uint64_t owner) {
-    pin_owner_.store(owner ^ space_.seed);
-  }  // as in wire::Apply
+  // Sets the id that owns the client's timed pins across all its sessions (wire::Apply::owner).
+  void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
-  // Ends one of this session's pins. If it has not pinned the key, `or_kept` ends the kept pin.
+  // Releases one of this session's pins on the key. If the session has none and `or_kept` is set,
+  // releases the block's persistent pin instead.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
-  void forget_pins(
-      const BlockKey& key);  // This session has removed the block, and its pins with it.
+  // Discards this session's pins on a block that the session has just removed.
+  void forget_pins(const BlockKey& key);
 
-  // ---- time and end
-  // Ends copying leases whose deadline has passed; the number of blocks let go.
+  // ---- expiry and shutdown
+  // Revokes the expired leases that no read is using, and returns the number of keys they covered.
   size_t revoke_overdue(Nanos now);
   uint64_t stuck_bytes(Nanos now) const;
   void end();
-  // The peer cannot be reached: what it only copies by is let go.
+  // Releases all leases except zero-copy views. Call this when the client is unreachable.
   void end_copying();
-  // The peer is dead: views too. Nothing is granted or leased any more.
+  // Releases everything, including views, and refuses new requests. Call this when the client is
+  // dead.
   void end_all();
-  // The same, if it holds no grant, view or pin; else false.
+  // Calls end_all() and returns true, unless the session holds a grant, view or pin.
   bool end_all_if_idle();
 
-  // Its client is a prefill engine, whose chains another one is about to read (adaptive.h).
+  // True if the client is a prefill engine, whose blocks a decode engine is about to read
+  // (eviction/planned_order.h).
   std::atomic<bool> hands_over{false};
-  std::atomic<bool> by_lru{false};  // The adaptive policy treats its chains as single objects.
-  // Whether its client maps the pool, and the lock of that file if the pool is kept (manifest.h).
-  // Both are set before any use.
+  // If true, this session's blocks ignore the adaptive policy's hints and are evicted by LRU.
+  std::atomic<bool> by_lru{false};
+  // `maps_pool` is true if the client maps the pool. With warm restarts enabled, `mapping_lock`
+  // identifies its file lock (manifest.h). Both are set before the session is used.
   bool maps_pool = false;
   uint64_t mapping_lock = 0;
-  std::vector<std::pair<SlotId, uint64_t>> slots() const;  // granted or leased, with their lengths
+  // Returns every slot that the session has reserved or leased, with its length.
+  std::vector<std::pair<SlotId, uint64_t>> slots() const;
 
-  uint64_t num_granted() const;  // blocks
-  Nanos first_lapse() const;     // earliest deadline of a copying lease; kNever: none
+  uint64_t num_granted() const;  // Returns the number of slots reserved by unfinished puts.
+  Nanos first_lapse() const;     // Returns the earliest expiry time of any lease, or kNever.
   uint64_t num_leased() const;
-  uint64_t num_asked() const;  // keys of open look-ups, held or not
+  // Returns the number of keys in unreleased lookups, including misses.
+  uint64_t num_asked() const;
 
  private:
   struct Pins {
@@ -149,7 +163,8 @@ class Session {
     uint32_t count = 0;
   };
   static constexpr size_t kGivenUpMax = 256;
-  static constexpr size_t kPinsKept = 1024;  // before those of removed blocks are looked for
+  // Pins of removed blocks are cleaned up only once the session has at least this many pins.
+  static constexpr size_t kPinsKept = 1024;
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool touch_prefix(KeySpan head, size_t first_depth, uint64_t number);
   RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
@@ -175,18 +190,21 @@ class Session {
   const PartSizeId part_size_;
   std::atomic<uint64_t> pin_owner_{random_id().low};
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
-  std::unordered_map<uint64_t, std::shared_ptr<GrantBatch>>
-      grants_;                              // by the attempt id's high half
-  std::unordered_set<uint64_t> reserving_;  // names of puts that are being reserved
-  std::deque<Id> given_up_;                 // names nobody will put under
+  // mutex_ guards the members below.
+  // Unfinished puts are keyed by the high half of their attempt id.
+  std::unordered_map<uint64_t, std::shared_ptr<GrantBatch>> grants_;
+  // Holds the attempt ids of the puts that are currently inside reserve().
+  std::unordered_set<uint64_t> reserving_;
+  std::deque<Id> given_up_;  // Holds the ids of puts that were aborted before they arrived.
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
-  uint64_t num_asked_ = 0;  // their weight
+  uint64_t num_asked_ = 0;  // Sums LeaseBatch::weight() over leases_.
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  std::unordered_set<BlockKey, HashKey>
-      timed_keys_;  // A pin that has expired still takes its unpin.
+  // Holds the keys pinned with a deadline. A key stays after its pin expires, so that the matching
+  // unpin does not release a persistent pin instead.
+  std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
-  bool over_ = false;  // what is reserved or leased beside the end is given back at once
+  // True once the session has ended. A request that races with the end releases its slots at once.
+  bool over_ = false;
 };
 
 }  // namespace kvstore

@@ -3,11 +3,15 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kUpkeep = 1'000 * kMillisecond;         // the longest pause of the tier's thread
-constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;  // for the last regions of a save
+// The tier's background thread wakes at least this often.
+constexpr Nanos kUpkeep = 1'000 * kMillisecond;
+// save() waits at least this long for its last writes, even past its deadline.
+constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-constexpr Nanos kLongGet = 5'000 * kMillisecond;  // A quota spares a get's blocks for so long.
-constexpr char kLabelKey = 't';                   // in the journal, before a digest
+// Quota eviction spares blocks accessed within this time, since a get may still be reading them.
+constexpr Nanos kLongGet = 5'000 * kMillisecond;
+// The journal key of a tenant label is this character followed by the namespace's digest.
+constexpr char kLabelKey = 't';
 
 TierRef to_tier(DiskRef ref) {
   return {ref.generation, uint64_t{ref.region} << 32 | uint64_t{ref.position} << 8 | ref.disk};
@@ -48,7 +52,8 @@ bool SsdTier::admits(uint64_t fingerprint, bool reused) {
   return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-// A tenant with a quota fills regions alone, so that its oldest blocks leave long gaps.
+// A tenant with a quota writes to regions of its own, so that evicting its oldest blocks frees
+// contiguous space.
 Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
   const Tenant* const tenant = space.tenant.load();
   bool later = false;
@@ -100,7 +105,8 @@ void SsdTier::read(std::span<const TierBlock> blocks, const TierReader& reader) 
   std::vector<DiskFound> wanted(blocks.size());
   for (size_t i = 0; i < blocks.size(); ++i) {
     wanted[i] = {to_disk(blocks[i].ref), blocks[i].offset, {}};
-    wanted[i].record.length = blocks[i].record.length;  // A read needs no more of the record.
+    // A read needs only the length, so the rest of the record is not copied.
+    wanted[i].record.length = blocks[i].record.length;
   }
   disks_->read(wanted, reader);
 }
@@ -174,7 +180,7 @@ void SsdTier::start(TierIndex& index, Callback wake_evictor, Callback room_freed
               evict(index, *leaving);
             disks_->look_after();
           } catch (const std::bad_alloc&) {
-            continue;  // The next round may find memory.
+            continue;  // The next iteration retries, when memory may be available again.
           }
           if (std::exchange(switches, disks_->switches()) != disks_->switches()) index.resync();
           if (released) start_.store(Start::kServing);
@@ -205,7 +211,8 @@ std::vector<Disks::Restoring> SsdTier::begin_restore(
 
 void SsdTier::restore(Blocks& blocks, size_t disk, const RegionLines& lines) {
   std::vector<TierRef> pins;
-  const Namespace* space = nullptr;  // of the last block; finding one takes a lock
+  // The previous block's namespace is cached, because looking one up takes a lock.
+  const Namespace* space = nullptr;
   const auto know = [&](DiskRef ref, const BlockRecord& record) {
     if (space == nullptr || &space->digest != record.space)
       space = blocks.namespaces.find(*record.space);
@@ -235,7 +242,8 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
   disks_->want_work();
 }
 
-// The pin then lives in DRAM alone. Left in the journal, it would come back after an unpin.
+// Promotes and pins the blocks that were pinned before the restart. Each pin is then erased from
+// the journal, or another restart could bring it back after an unpin.
 void SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
@@ -265,18 +273,20 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  restore_pins();  // It waits for one that is under way, which would clear the pins that this sets.
-  disks_->end_plans();  // What follows relies on the order of age.
-  // Pinned blocks count as used now, or they would be the first that the others replace.
+  // This call waits for a concurrent restore_pins(), which would erase the pins saved below.
+  restore_pins();
+  disks_->end_plans();  // The code below needs the SSD to evict by age, not by hints.
+  // Pinned blocks count as accessed now, or the other saved blocks could displace them first.
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
-  std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;  // with each block's room on the disk
+  // Each tuple holds a block's last-access time, its entry, and the bytes that it needs on disk.
+  std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;
   const uint64_t region_bytes = disks_->region_bytes();
   blocks.stripes.for_each([&](const LockedStripe& stripe) {
     stripe->for_each_live([&](uint32_t id, const Entry& entry) {
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
       const Stamp stamp = blocks.order.stamp_of(stripe, id);
       const Namespace& space = blocks.namespaces.at(entry.name_space());
-      // A copy gets its block's age first, so that no older block replaces it.
+      // An existing SSD copy gets the block's access time, so that no older block displaces it.
       blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
                               stripe->replicas[id]);
       const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));
@@ -285,7 +295,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
     });
   });
   std::ranges::sort(by_age, std::greater());
-  // It writes no more than the tier has room for, so that the oldest do not replace the youngest.
+  // Writing stops at the tier's capacity, or older blocks would overwrite the newer ones just
+  // saved.
   uint64_t room = disks_->bytes_to_save();
   for (const auto& [stamp, ref, bytes] : by_age) {
     if (bytes > room || monotonic_now() >= deadline) break;

@@ -1,6 +1,6 @@
-// The SSD as a Tier. It admits blocks, evicts old ones before their room is needed, and
-// saves and restores blocks across a restart. disk/ has the regions, the I/O and the journal.
-// Threads: any. One of its own evicts, and watches failed disks.
+// SsdTier implements Tier on SSDs. It admits blocks, evicts old ones before their space is needed,
+// and saves and restores blocks across a restart. The regions, I/O and journal are in disk/.
+// Threads: any. One background thread evicts, and monitors failed disks.
 #pragma once
 
 #include <thread>
@@ -17,17 +17,19 @@ class SsdTier final : public Tier {
   explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
   ~SsdTier() override;
   Disks& disks() const { return *disks_; }
-  // A start makes the blocks that the disks' journals name known again, in these three steps.
-  //   1. begin_restore() gets the lines that belong to no region, and says which journals count.
-  //   2. restore() gets their regions, a few at a time, in any order and on any threads.
-  //   3. After end_restore(), blocks that were pinned are promoted and pinned once their disk is on.
+  // At startup, the blocks in the disks' journals are restored in three steps:
+  //   1. begin_restore() takes each journal's disk-wide entries, and returns which journals are
+  //      valid.
+  //   2. restore() takes the entries of a few regions at a time, in any order and on any thread.
+  //   3. After end_restore(), pinned blocks are promoted and pinned again once their disk is
+  //      online.
   std::vector<Disks::Restoring> begin_restore(
       Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads);
   void restore(Blocks& blocks, size_t disk, const RegionLines& lines);
   void end_restore(Blocks& blocks, Promoter& promoter);
-  // Writes what is in DRAM, the youngest first, until the deadline, so that a restart finds it.
-  // If the pool is kept, only pinned blocks are written.
-  // It returns how many pinned blocks are lost, since they were not written.
+  // Writes DRAM blocks to the SSD for a restart, most recently used first, until the deadline. If
+  // the pool is preserved for a warm restart, only blocks with a persistent pin are written.
+  // Returns how many such pinned blocks are lost because they could not be written.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
@@ -73,10 +75,11 @@ class SsdTier final : public Tier {
   void restore_pins();
 
   const std::unique_ptr<Disks> disks_;
-  JournalTable labels_;        // by digest, from begin_restore() to end_restore()
-  std::mutex pins_mutex_;      // It guards the next three.
-  std::vector<TierRef> pins_;  // of the last process, which are still to be restored
-  Blocks* blocks_ = nullptr;   // until end_restore()
+  // Maps namespace digests to tenant labels between begin_restore() and end_restore().
+  JournalTable labels_;
+  std::mutex pins_mutex_;      // Guards pins_, blocks_ and promoter_.
+  std::vector<TierRef> pins_;  // Lists the blocks whose persistent pins are not restored yet.
+  Blocks* blocks_ = nullptr;   // The pointer is null until end_restore().
   Promoter* promoter_ = nullptr;
   enum class Start : uint8_t { kHeldBack, kReleased, kServing };
   std::atomic<Start> start_{Start::kServing};

@@ -1,10 +1,12 @@
-// Lets removals go on at a node whose journal cannot record them. The masters store one mark instead,
-// which tells the node's next process to empty its disks (wire::Missed::kDisks).
+// StaleMark lets removals succeed while a node's SSD journal cannot record them. The masters store
+// a mark instead, which makes the node empty its disks if it restarts (wire::Missed::kDisks).
 //
-//   1. A removal finds the journal late, and calls want().
-//   2. The reports carry the mark, until a master has stored it. Removals then skip the journal.
+//   1. A removal times out waiting for the journal, and calls want().
+//   2. The node's reports carry the mark until a master has stored it. Removals then stop waiting
+//      for the journal.
 //   3. The journal catches up, and member/restoration.h calls end(). Removals wait for it again.
-//   4. Once it also has the removals that skipped it, the node tells the masters to erase the mark.
+//   4. Once the journal also has the removals of step 2, the node asks the masters to erase the
+//      mark.
 //
 // Threads: any.
 #pragma once
@@ -18,20 +20,22 @@ namespace kvstore {
 
 class StaleMark {
  public:
-  std::atomic<bool> is_possible{false};  // The node is a member of a durable roster.
+  // True if the masters store the membership durably, and so can store a mark for this node.
+  std::atomic<bool> is_possible{false};
 
   void want() {
     uint64_t none = 0;
     name_.compare_exchange_strong(none, random_id().low | 1);
   }
-  uint64_t name() const { return name_.load(); }  // It is zero unless a mark is wanted.
+  // Returns the mark's random id, or zero if no mark is requested.
+  uint64_t name() const { return name_.load(); }
   void on_stored(uint64_t name) { stored_.store(name); }
   bool is_stored() const { return stored_.load() == name(); }
   bool is_pending() const { return name() != 0 && !is_stored(); }
   uint64_t end() { return name_.exchange(0); }
 
  private:
-  static constexpr uint64_t kNoName = 2;  // Names are odd.
+  static constexpr uint64_t kNoName = 2;  // Real mark ids are odd, so 2 matches none of them.
   std::atomic<uint64_t> name_{0}, stored_{kNoName};
 };
 

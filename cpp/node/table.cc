@@ -58,7 +58,7 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
   return Status::kOk;
 }
 
-// Returns kOk if the block may enter. Then `block.from` names its copy in the tier, if it has one.
+// Returns kOk if the block may be inserted. `block.from` then refers to its SSD copy, if any.
 Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Committing& block,
                          Origin origin) {
   if (block.version != name.space.version.load()) return Status::kStale;
@@ -72,15 +72,16 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
       if (block.replicas > 1) uses_.turn_on();
       return Status::kExists;
     }
-    drop(stripe, id, Reason::kCleared);  // The sweep of a clear has not reached it yet.
+    drop(stripe, id, Reason::kCleared);  // The old entry was cleared, but not yet freed.
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  if (origin == Origin::kRestart && in_tier) {  // That may be a later put of other bytes.
+  // After a warm restart, the SSD copy may come from a later put, so the checksums are compared.
+  if (origin == Origin::kRestart && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
-  // A copy on an offline device may have other bytes, so it must not come back.
+  // A copy on an offline disk may hold different bytes, so it is erased before the disk returns.
   if (!in_tier) tier_index_.erase(stripe, name);
   return Status::kOk;
 }
@@ -95,7 +96,7 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // The source of a copy would have demoted it, so a full tier admits it here too.
+  // A replica counts as reused, so that a full SSD tier admits it as the source node's would have.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -111,7 +112,7 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
-  // The copy is needless while the block is here, and gets its standing back when that leaves.
+  // The SSD copy is redundant while the block is in DRAM. drop() restores its eviction class.
   if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
@@ -174,7 +175,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // A cluster's client only touches those blocks of a put that are held already.
+  // A cluster client sends a touch instead of a put for blocks that are already stored, so a touch
+  // protects a block from eviction just as a put does.
   used ? planned_.protect(stripe, id) : planned_.protect_head(stripe, id);
   return true;
 }
@@ -325,7 +327,7 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// The pin's tombstone has the block's fingerprint, inverted.
+// An unpin's tombstone uses the inverted fingerprint, to distinguish it from a removal's.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -360,7 +362,7 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
   return id != kNotHere || in_tier;
 }
 
-// The tier is scanned before and after DRAM, since blocks move between them meanwhile.
+// The SSD tier is scanned both before and after DRAM, since blocks may move between them meanwhile.
 size_t BlockTable::remove_all(const Namespace& space) {
   std::deque<BlockKey> keys;
   const auto in_tier = [&](const LockedStripe&, const TierBlock& one) {
@@ -381,7 +383,7 @@ size_t BlockTable::remove_all(const Namespace& space) {
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();
-  // From here on no older entry is answered and no older commit enters. The sweep frees memory.
+  // The new version already hides old entries and rejects old commits. The sweep only frees memory.
   constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
   auto work = static_cast<size_t>(space.blocks.load());
   if (space.ssd_bytes.load() > 0)
@@ -403,7 +405,7 @@ void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
   clears_swept_.store(clears);
 }
 
-// DRAM comes first, since the evictor may demote a cleared block.
+// DRAM is swept before the SSD tier, since the evictor may demote a cleared block meanwhile.
 void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
@@ -419,7 +421,8 @@ void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
 void BlockTable::scan(uint32_t number, const Namespace* only, bool with_tier,
                       const std::function<void(const Scanned&)>& visit) const {
   with_tier = with_tier && tier_index_.status().online;
-  std::unordered_set<uint64_t> seen;  // fingerprints
+  // Holds the fingerprints of the blocks visited in DRAM, so that their SSD copies are skipped.
+  std::unordered_set<uint64_t> seen;
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
     const Namespace& space = namespaces_.at(entry.name_space());
@@ -473,7 +476,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   stripe->free(id);
 }
 
-// To a plan both tiers are one, so what it gives up has lacked room on the SSD.
+// Returns the cause to report for later misses of a dropped block. The plan treats DRAM and SSD as
+// one cache, so its victims count as evicted from the SSD even if they were never written there.
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;

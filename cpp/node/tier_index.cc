@@ -30,7 +30,8 @@ std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp sta
   return block;
 }
 
-// It goes bucket by bucket, so the table must not grow meanwhile.
+// The scan walks the hash buckets and unlocks in between, so it raises max_load_factor to prevent a
+// rehash until it is done.
 void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
   constexpr size_t kStep = 256;
   constexpr float kNeverFull = 1 << 20;

@@ -1,6 +1,7 @@
-// Finds the blocks of the lower tier by key, and keeps the accounts and the change log in step with
-// it. A block may be in both tiers; it is *demoted* if it is readable there and not in DRAM.
-// Without a tier the index is empty. Threads: any.
+// TierIndex maps keys to their locations in the SSD tier, and keeps the usage counters and the
+// change log consistent with that tier. A block may be in both tiers; it is *demoted* if it is
+// readable on SSD and not in DRAM. Without a tier the index is empty.
+// Threads: any.
 #pragma once
 
 #include <set>
@@ -14,47 +15,57 @@ class TierIndex {
  public:
   TierIndex(Tier* tier, const Stripes& stripes, const NamespaceRegistry& namespaces, ChangeLog& log)
       : tier_(tier), stripes_(stripes), namespaces_(namespaces), log_(log) {}
-  Tier* tier() const { return tier_; }  // It may be null.
+  Tier* tier() const { return tier_; }  // Returns null on a node without an SSD tier.
   TierStatus status() const { return tier_ == nullptr ? TierStatus{} : tier_->status(); }
   bool behind() const { return tier_ != nullptr && tier_->behind(); }
 
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
-  // It also marks the block as used, so that the tier keeps it for the read that follows.
+  // Works like find_demoted(), but also touches the block, so that the tier keeps it until it is
+  // read.
   std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
-  // Visits the blocks of a stripe, also those in DRAM or on an offline device, and releases its lock
-  // now and then. The visitor may erase the block that it is given, which is a Tier::outline().
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
+  // Visits a stripe's SSD blocks, including those also in DRAM or on an offline disk, and releases
+  // the lock periodically. The records may lack checksums. The visitor may erase the current block.
   void scan(uint32_t number, const Namespace* only, const Visit& visit);
-  // As Tier::touch(); it returns nothing unless the block is readable there.
+  // Calls Tier::touch() for the block. Returns nullopt if it has no readable SSD copy.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas);
-  // Commits reserved room. It replaces a copy on an offline device, or the block of a cleared version.
+  // Commits a demoted block, replacing any copy that is on an offline disk or from before a clear.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
-  bool erase(const LockedStripe& stripe, const BlockName& name);  // also from an offline device
-  size_t erase_all();  // Returns how many blocks it has erased. Their copies in DRAM stay.
+  // Erases the block's SSD copy, even on an offline disk. Returns whether there was one.
+  bool erase(const LockedStripe& stripe, const BlockName& name);
+  // Erases all blocks from the SSD tier and returns their number. Copies in DRAM stay.
+  size_t erase_all();
   void erase_if_cleared(const LockedStripe& stripe, const TierBlock& block);
-  bool has_restored_replicas() const { return restored_replicas_.load(); }  // that want several
+  // Returns whether any block restored from the SSD has a target replica count above one.
+  bool has_restored_replicas() const { return restored_replicas_.load(); }
   size_t size(const LockedStripe& stripe) const { return refs_[stripe].size(); }
 
-  // ---- what a tier calls
+  // ---- called by the tier
   BlockName name_of(const BlockRecord& record) const {
     return stripes_.name(record.key, *namespaces_.find(*record.space));
   }
-  std::set<const std::string*> over_quota() const;  // the namespaces whose blocks should go first
-  // Erases a block that the tier evicts or has found bad. Returns false if it is gone or spared.
+  // Returns the digests of the namespaces whose tenants are over their SSD quota.
+  std::set<const std::string*> over_quota() const;
+  // Erases a block that the tier is evicting or has found corrupt. Returns false if the block is
+  // already gone, or if a recent access has spared it.
   bool lose(const TierBlock& block, bool evicted);
-  // It refuses what is stale or known. `space` is the record's.
+  // Indexes a block found on disk at startup. Returns false if the block was cleared or is already
+  // indexed. `space` must be the record's namespace.
   bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
-  void resync() { log_.resync(); }  // A device has gone offline or come back.
+  // Reports all blocks to the masters again. The tier calls this when a disk goes offline or
+  // returns.
+  void resync() { log_.resync(); }
 
  private:
   Tier* const tier_;
   const Stripes& stripes_;
   const NamespaceRegistry& namespaces_;
   ChangeLog& log_;
-  PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;  // by fingerprint
+  // The map's key is BlockName::fingerprint().
+  PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;
   PerStripe<unsigned> num_scans_;
   std::atomic<bool> restored_replicas_{false};
 };

@@ -56,7 +56,7 @@ bool TimedPins::end(Name name) {
   return table_.unpin({name.second}, *ended.space, ended.generation);
 }
 
-// The pins of removed blocks would otherwise take memory until their deadlines.
+// Drops the pins of removed blocks, which would otherwise use memory until their deadlines.
 void TimedPins::sweep_removed() {
   for (auto at = pins_.begin(); at != pins_.end();) {
     const auto& [name, each] = *at++;

@@ -1,9 +1,9 @@
-// The pins that the node ends by itself at a deadline. They outlive the session that has set them.
-// An owner has at most one on each block, and they count against the tenant's quota as any pin does.
+// TimedPins holds the pins that expire at a deadline. They outlive the session that set them, and
+// count against the tenant's quota like any pin. Each owner has at most one per block.
 //
-// A *soft* pin, as Mooncake has them, also gives way: those of a namespace take at most a quarter of
-// the pool, and they end when a put finds no room or a firm pin is refused.
-// Threads: any; the mutex comes before a stripe's. No clock in here: `now` is an argument.
+// A *soft* pin, as in Mooncake, may also end early. A namespace's soft pins cover at most a quarter
+// of the pool, and are released when a put finds no space or a hard pin is refused.
+// Threads: any. mutex_ is taken before any stripe's lock. The class reads no clock.
 #pragma once
 
 #include <map>
@@ -18,18 +18,21 @@ class TimedPins {
   TimedPins(BlockTable& table, uint64_t pool_bytes)
       : table_(table), soft_bytes_max_(pool_bytes / 4) {}
 
-  // It replaces the owner's earlier pin. Returns false if the block is not in DRAM, or the pin is refused.
+  // Pins a block until `deadline`, replacing the owner's earlier pin on it. Returns false if the
+  // block is not in DRAM or the pin is refused.
   bool pin(uint64_t owner, const BlockKey& key, const Namespace& space, Nanos deadline, bool soft);
   // Returns false if the owner's pin has ended already.
   bool unpin(uint64_t owner, const BlockKey& key);
   bool has_any() const { return next_deadline_.load(std::memory_order_relaxed) != kNever; }
-  // These two return whether they have ended any. A null `space` stands for all.
+  // end_expired() and end_soft() return whether they released any pin. A null `space` means all
+  // namespaces.
   bool end_expired(Nanos now);
   bool end_soft(const Namespace* space);
 
  private:
-  using Name = std::pair<uint64_t, std::array<uint8_t, kKeyBytes>>;  // an owner and a key
-  using Queue = std::set<std::pair<Nanos, Name>>;                    // by deadline
+  // A pin is identified by its owner and its block's key.
+  using Name = std::pair<uint64_t, std::array<uint8_t, kKeyBytes>>;
+  using Queue = std::set<std::pair<Nanos, Name>>;  // A Queue orders pins by deadline.
   struct Pin {
     const Namespace* space = nullptr;
     Nanos deadline = 0;
@@ -40,18 +43,19 @@ class TimedPins {
     uint64_t bytes = 0;
   };
   static constexpr size_t kSweepMin = 1024;
-  // REQUIRES (both): mutex_ is held.
+  // REQUIRES: mutex_ is held for end() and sweep_removed().
   bool end(Name name);
   void sweep_removed();
 
   BlockTable& table_;
   const uint64_t soft_bytes_max_;
-  std::atomic<Nanos> next_deadline_{kNever};  // No pin expires earlier. It changes under mutex_.
+  // No pin expires before this time. The value is written under mutex_ and read without it.
+  std::atomic<Nanos> next_deadline_{kNever};
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::map<Name, Pin> pins_;
   Queue queue_;
-  std::map<const Namespace*, Soft> soft_;  // None of these is empty.
+  std::map<const Namespace*, Soft> soft_;  // Only namespaces with soft pins have an entry.
   size_t sweep_at_ = kSweepMin;
 };
 

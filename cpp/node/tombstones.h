@@ -1,5 +1,10 @@
-// The blocks of one stripe that were removed lately, by fingerprint. A replica from another node
-// must not bring one back, unless it stems from a later put. All times are batches (batch_clock.h).
+// Tombstones remembers a stripe's recently removed blocks, so that a replica in flight cannot undo
+// a removal:
+//   1. Node B starts to copy a block from node A.
+//   2. A client removes the block from both nodes, and B records a tombstone.
+//   3. The copy arrives, and admit() refuses it, unless it comes from a put after the removal.
+// All times are BatchClock times (stripes/batch_clock.h).
+// Threads: the stripe's lock guards each object.
 #pragma once
 
 #include <unordered_map>
@@ -25,9 +30,11 @@ class Tombstones {
       all_until_ = young_until_;
     }
   }
-  bool covers_all(uint64_t now) const { return now < all_until_; }  // Too many keys were removed.
-  // Says whether a block that was put at `put_at` may be committed, and records a put that follows
-  // a removal. `copied_at` is zero for a client's put.
+  // Returns true while all incoming replicas are refused, because there were too many removals to
+  // track individually.
+  bool covers_all(uint64_t now) const { return now < all_until_; }
+  // Returns whether a block put at `put_at` may be committed, and records a put that follows a
+  // removal. `copied_at` is when a replica was requested, or zero for a client's put.
   bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
     const bool copied = copied_at != 0;
     if (copied && covers_all(copied_at)) return false;
@@ -41,7 +48,8 @@ class Tombstones {
     const Times* const times = find(fingerprint, since);
     return times != nullptr && times->removed >= since;
   }
-  uint64_t put_again(uint64_t fingerprint, uint64_t now) {  // Returns that put's batch, or 0.
+  // Returns the time at which a recently removed block was put again, or 0 if it was not.
+  uint64_t put_again(uint64_t fingerprint, uint64_t now) {
     const Times* const times = find(fingerprint, now);
     return times == nullptr ? 0 : times->put_again;
   }

@@ -13,9 +13,11 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kCopyShare = 4;
-constexpr Nanos kInterruptPoll = 100 * kMillisecond;  // Ctrl-C wakes no sleeper.
+// A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
+constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// A step that has tried to promote need not be repeated if pinned blocks have all the slots.
+// Returns whether a get may leave its SSD blocks for a later retry. After a failed promotion, a
+// retry is pointless if pinned blocks occupy every slot.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
   const uint64_t pinned = node.blocks().quotas.num_pinned();
@@ -73,7 +75,8 @@ void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimi
   Interrupt::block([&] {
     RoomWait room(*node_);
     while (true) {
-      // Before the look at `cancelled`, so that a cancel ends the sleep it came too early for.
+      // attempt() must precede the check for cancellation, so that a cancel that arrives just after
+      // the check still ends the sleep below.
       room.attempt();
       if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
           room.useless(grants.num_granted()) || limits.passed())
@@ -101,12 +104,13 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
-  // The grace counts from now, however long the writing has taken.
+  // Advancing the clock makes the new blocks' grace period start now, however long the write took.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
     outcome.statuses = std::move(*results);
-  } else {  // It was over before, or its slots are still being written.
+  } else {
+    // The put has already ended, or its slots are still being written.
     outcome.statuses = grants.statuses;
     std::ranges::replace(outcome.statuses, Status::kOk, Status::kCancelled);
   }
@@ -125,7 +129,7 @@ PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwi
     if (length != last_length) node_->room_used(length);
     last_length = length;
   }
-  node_->room_freed();  // what was given up, and what eviction may take from now on
+  node_->room_freed();  // Aborted slots are now free, and committed blocks are now evictable.
   return outcome;
 }
 
@@ -157,13 +161,15 @@ GetOutcome LocalTransport::get_whole(KeySpan keys, const Memories& blocks, ByteR
 
 GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRange range,
                                     const CallLimits& limits) {
-  CallLimits for_disk = limits.for_chunk();  // what is there in time must still be copied
+  // The SSD gets an earlier deadline, to leave time for copying the blocks to the caller.
+  CallLimits for_disk = limits.for_chunk();
   if (limits.deadline != kNever)
     for_disk.deadline -= (for_disk.deadline - monotonic_now()) / kCopyShare;
-  std::vector<std::pair<size_t, EntryRef>> copied;  // while the disk read the next
+  // Lists the blocks that were copied out early, while the SSD was reading the next ones.
+  std::vector<std::pair<size_t, EntryRef>> copied;
   const auto on_read = [&](size_t item, const Found& block) {
     if (range.stride != 0 || block.length > blocks[item].bytes() || gpu_of(blocks) != nullptr)
-      return;  // read() deals with it
+      return;  // Strided ranges, oversized blocks and GPU targets are left to read().
     MemoryCursor target(blocks[item], 0);
     for (const auto piece : block.pieces(node_->segment().data()))
       target.scatter(piece.data(), piece.size());
@@ -171,7 +177,8 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   };
   const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
-  for (const auto& [item, entry] : copied) {  // it may have been removed, and another one put
+  // A block that was copied early is discarded if it has since been removed or replaced.
+  for (const auto& [item, entry] : copied) {
     const std::optional<Found>& found = leases->items[item];
     done[item] = found && found->entry == entry;
     if (!done[item]) zero(blocks[item]);
@@ -189,7 +196,8 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
 Matched LocalTransport::leading_run(KeySpan keys, uint16_t ranks) {
   const Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  const auto lowest = [&](const BlockKey& key) {  // of all ranks' shards
+  // Returns the slowest tier among the block's shards, or kNone if any rank's shard is missing.
+  const auto lowest = [&](const BlockKey& key) {
     TierKind lowest_yet = TierKind::kMemory;
     for (uint16_t rank = 0; rank < ranks && lowest_yet != TierKind::kNone; ++rank) {
       const TierKind tier = blocks.table.tier_of(blocks.stripes.name(with_rank(key, rank), space));
@@ -249,7 +257,8 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
-// The changes are taken first, so that whatever happens after a key was looked at is in the next.
+// The changes are taken before the keys are looked up, so that the next call reports any change
+// that follows a lookup.
 wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
@@ -259,7 +268,8 @@ wire::Watched LocalTransport::watch(KeySpan keys) {
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
-    const auto [stripe, id] = blocks.stripes.find(name);  // A change is logged under this lock.
+    // The lookup takes the stripe's lock, under which changes are logged, so that none is missed.
+    const auto [stripe, id] = blocks.stripes.find(name);
     const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
     const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;
     watched.tiers[i] = static_cast<uint8_t>(demoted ? TierKind::kDisk : tier);
@@ -316,7 +326,8 @@ GetOutcome LocalTransport::read(LeaseBatch& leases, size_t first, const Memories
           : read_blocks(node_->segment().data(), node_->copier(), leases, first, blocks, range,
                         limits, 0, done);
   for (size_t i = 0; i < blocks.size(); ++i) {
-    // The reader only complains; the owner's own check decides.
+    // A reader's checksum error is only a suspicion. The node rechecks the block before dropping
+    // it.
     if (outcome.statuses[i] == Status::kCorrupt)
       node_->blocks().scrubber.check(*leases.items[first + i]);
   }
@@ -358,14 +369,14 @@ std::vector<Status> LocalTransport::verify(LeaseBatch& leases, size_t first, siz
   return statuses;
 }
 
-// ---- the rest ----------------------------------------------------------------------------------
+// ---- other operations ---------------------------------------------------------------------------
 
 size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                              std::vector<uint8_t>* results, PinLimit limit) {
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  // A removal takes a batch too, which dates its tombstones.
+  // A removal also advances the clock, so that its tombstones get the current time.
   const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
@@ -418,7 +429,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// If a block in DRAM gets no pin, the tenant is at its quota, and soft pins give way.
+// If pinning a block in DRAM fails, the tenant is at its pin limit. A hard pin then releases the
+// namespace's soft pins and tries again.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
@@ -437,7 +449,7 @@ uint32_t LocalTransport::clear(uint32_t to) {
   return version;
 }
 
-// What went must not come back with a restart.
+// Waits until a restart cannot bring removed blocks back. Throws NotJournaled on timeout.
 void LocalTransport::wait_journaled(Nanos timeout) {
   if (!node_->make_removals_last(timeout)) throw NotJournaled();
 }
@@ -445,7 +457,7 @@ void LocalTransport::wait_journaled(Nanos timeout) {
 uint32_t LocalTransport::raise_upsert_counter(uint32_t to) {
   Namespace* const counter =
       node_->blocks().namespaces.open(upsert_counter_of(session_->space().digest));
-  if (counter == nullptr) throw NotJournaled();  // The node has no names left.
+  if (counter == nullptr) throw NotJournaled();  // The node has reached its namespace limit.
   const uint32_t version = node_->clear(*counter, to);
   wait_journaled();
   return version;

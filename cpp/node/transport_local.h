@@ -1,4 +1,6 @@
-// The node is in this process: put, get and match as function calls.
+// LocalTransport implements Transport for a node in the same process, so that put, get and match
+// are plain function calls. Each object owns one Session and keeps its Node alive.
+// Threads: any.
 #pragma once
 
 #include <memory>
@@ -14,7 +16,7 @@ namespace kvstore {
 
 class LocalTransport final : public Transport {
  public:
-  // Blocks are cut into parts of `part_bytes`, the last one shorter.
+  // Blocks are checksummed in parts of `part_bytes`; the last part may be shorter.
   LocalTransport(std::shared_ptr<Node> node, const std::string& namespace_digest,
                  uint64_t part_bytes);
   ~LocalTransport() override;
@@ -28,7 +30,8 @@ class LocalTransport final : public Transport {
   std::string reason() const override { return {}; }
   std::vector<PathReport> paths() override { return {}; }
   bool local() const override { return true; }
-  bool quick() const override { return node_->tier() == nullptr; }  // else it may wait for a disk
+  // Calls are quick only without an SSD tier, since they may otherwise wait for a disk.
+  bool quick() const override { return node_->tier() == nullptr; }
   uint32_t version() override { return session_->space().version.load(); }
   uint64_t pool_bytes() override { return node_->segment().bytes(); }
   uint64_t view_bytes_max() override { return node_->limits().view_bytes_max; }
@@ -47,7 +50,7 @@ class LocalTransport final : public Transport {
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
-  // One attempt of reserve_more; true if nothing lacks room any more.
+  // Tries reserve_more() once, without waiting. Returns true if no block lacks space any more.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -71,10 +74,10 @@ class LocalTransport final : public Transport {
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
   // Blocks in the SSD tier are promoted first, until the deadline.
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
-  // Leases every key that is held, a read begun: end it, then release.
+  // Leases every stored block and starts a read. The caller must call end_read(), then release().
   std::shared_ptr<LeaseBatch> lookup_to_read(KeySpan keys, const CallLimits& limits,
                                              const Promoter::OnRead& on_read = {});
-  // Whether the look-up of these would wait for a disk.
+  // Returns whether a lookup of these keys would have to wait for the SSD.
   bool any_demoted(KeySpan keys, bool run) const;
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits) override;
@@ -84,12 +87,14 @@ class LocalTransport final : public Transport {
   std::vector<Status> verify(LeaseBatch& leases) override {
     return verify(leases, 0, leases.items.size());
   }
-  std::vector<Status> verify(LeaseBatch& leases, size_t first, size_t end);  // of those between
+  // Verifies the checksums of the items in [first, end).
+  std::vector<Status> verify(LeaseBatch& leases, size_t first, size_t end);
   Id ticket(LeaseBatch& leases) override { return session_->ticket(leases); }
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
-  // It waits for the SSD that long, or as the node does. `results` are as in wire::Applied.
+  // Applies the operation to each key, and returns the number of successes. `ssd_wait` is the
+  // timeout for the SSD, or 0 for the node's default. `results` gets wire::Applied's flags per key.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                std::vector<uint8_t>* results = nullptr, PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override {
@@ -101,13 +106,16 @@ class LocalTransport final : public Transport {
     throw_not_a_cluster();
   }
   uint32_t clear(uint32_t to) override;
-  uint32_t raise_upsert_counter(uint32_t to);  // as clear(), for the namespace's counter
+  // Raises the namespace's upsert counter (values/upsert_counter.h) to `to`, or by one if `to` is
+  // 0.
+  uint32_t raise_upsert_counter(uint32_t to);
   std::vector<Listed> list() override;
   UsageReport usage() override;
   void add_client_counters(wire::ClientCounters client_counters) override {
     try_add_counters(client_counters);
   }
-  bool try_add_counters(const wire::ClientCounters& client_counters);  // as HitStats::tally
+  // Adds a client's counters to the hit statistics. Returns false if they are malformed.
+  bool try_add_counters(const wire::ClientCounters& client_counters);
   wire::HitStatsReply hit_stats() override {
     const HitStats& all = node_->hit_stats();
     return {all.spaces(monotonic_now()), all.curve.read(), all.period(monotonic_now())};
@@ -123,7 +131,7 @@ class LocalTransport final : public Transport {
 
  private:
   Matched match_first_group(const wire::MatchGroups& question, KeySpan keys);
-  // Blocks marked in `done` are there already.
+  // Skips the blocks marked in `done`, which were already copied to the caller's memory.
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, const std::vector<bool>& done);
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,
@@ -139,7 +147,8 @@ class LocalTransport final : public Transport {
   const std::shared_ptr<Node> node_;
   const std::shared_ptr<Session> session_;
   const std::shared_ptr<HitStats::Space> hit_stats_;
-  std::mutex watch_mutex_;  // It guards the next two, since a peer may break the rule.
+  // Guards changes_ and num_watches_, since a misbehaving client may call watch() concurrently.
+  std::mutex watch_mutex_;
   std::shared_ptr<Watches::Changes> changes_;
   uint64_t num_watches_ = 0;
 };

@@ -1,9 +1,9 @@
-// The blocks that want replicas, and have been put or used here. The master marks them as used on
-// their other nodes too, and restores missing replicas (master/copy_scheduler.h).
+// UseLog collects the puts and accesses of replicated blocks for the master, which refreshes their
+// access times on the other nodes and restores missing replicas (master/copy_scheduler.h).
 //
-// A use is logged only if it is the block's first in the current *period*, which is a fraction of the
-// eviction age. A put is logged late, since its client is still putting the other replicas.
-// Threads: any; its mutex is innermost. It reads no clock: `now` is an argument.
+// Only a block's first access in each *period* is logged; a period is a fraction of the eviction
+// age. A put is reported after a delay, since its client is still writing the other replicas.
+// Threads: any. No other lock is taken while mutex_ is held. The class reads no clock.
 #pragma once
 
 #include <deque>
@@ -25,11 +25,10 @@ class UseLog {
     Stamp stamp = 0;
     uint8_t replicas = 1;
   };
-  // Until a block wants replicas, a lookup need not read the counts.
+  // The log is off until some block needs several replicas, so lookups can skip the replica counts.
   bool is_on() const { return is_wanted() && clock_.timed(); }
-  bool is_wanted() const {
-    return wanted_.load(std::memory_order_relaxed);
-  }  // also without a cluster
+  // Returns whether any block has asked for several replicas, even on a node outside a cluster.
+  bool is_wanted() const { return wanted_.load(std::memory_order_relaxed); }
   void turn_on() {
     if (!is_wanted()) wanted_.store(true, std::memory_order_relaxed);
   }
@@ -39,7 +38,7 @@ class UseLog {
   void add_use(const Use& use) { add(&used_, use); }
   void add_put(const Use& use) { add(&put_, use); }
 
-  // Moves what is due into a report. It also begins a new period when that is due.
+  // Moves the entries that are ready into a report, and starts a new logging period if one is due.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
     const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);
@@ -62,14 +61,15 @@ class UseLog {
 
  private:
   static constexpr Nanos kPeriodsInAge = 8;
-  static constexpr size_t kWaitingMax = size_t{1} << 18;  // of each kind
+  // This limit applies to the queued puts and the queued accesses separately.
+  static constexpr size_t kWaitingMax = size_t{1} << 18;
   void add(std::deque<Use>* uses, const Use& use) {
     turn_on();
     if (!is_on()) return;
     const std::lock_guard lock(mutex_);
     try {
       if (uses->size() < kWaitingMax) return uses->push_back(use);
-    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it is reported as lost.
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): lost_ reports the loss.
     }
     lost_ = true;
   }
@@ -78,7 +78,7 @@ class UseLog {
   std::atomic<bool> wanted_{false};
   std::atomic<Stamp> period_began_{0};
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::deque<Use> used_, put_;
   bool lost_ = false;
 };

@@ -7,7 +7,9 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kSettledAtOnce = 1024;  // by each thread. A removal waits for no more.
+// Each thread restores about this many blocks before the mutex is released, which limits how long a
+// concurrent removal waits.
+constexpr size_t kSettledAtOnce = 1024;
 
 }  // namespace
 
@@ -106,7 +108,7 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
-// A stripe's blocks stay in one lane, so that its policy gets them in the order of their age.
+// All blocks of a stripe go to the same thread, so that its eviction policy gets them in age order.
 bool WarmRestart::deal(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
   const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
@@ -123,7 +125,8 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
 
 void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   ManifestBlock block;
-  uint64_t part_bytes = 0;  // of the last block; finding its id takes a lock
+  // The previous block's part size is cached, because looking up its id takes a lock.
+  uint64_t part_bytes = 0;
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
     const auto held = holds_.find(slot);
@@ -137,7 +140,7 @@ void WarmRestart::settle_lane(const Lane& lane, bool commits) {
       }
       if (kept && (block.flags & ManifestBlock::kKept) != 0)
         blocks_.table.keep(block.key, *namespaces_[block.name_space].first, true, true);
-    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): it, or its pin, is lost.
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): the block or pin is lost.
     }
     if (!kept && held == holds_.end()) pool_.free(slot);
   }
@@ -205,7 +208,8 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  commit();  // The next process waits for a master in its turn.
+  // Blocks that still await a master's approval are passed on too; the next process will ask again.
+  commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;
   for (const auto& session : sessions) {

@@ -1,10 +1,15 @@
-// What a node has of the process before it, and what it leaves to the next (docs/restarts.md).
+// WarmRestart takes over the DRAM blocks of the node's previous process, and describes the pool for
+// the next one (docs/restarts.md).
 //
-//   take_slots() → the node serves, without those blocks → commit() | drop() → free_holds() ...
+//   1. take_slots() allocates the slots that the manifest lists.
+//   2. The node starts serving without those blocks, and records removals with note_removal().
+//   3. commit() adds the blocks that were not removed to the table, or drop() discards them all.
+//   4. free_holds() is called periodically until no hold is left.
 //
-// A *hold* is a slot that a client of an earlier process may still read or write. It stays out of use
-// until the locks of all those clients are gone.
-// Threads: any. It has no thread of its own; the copier's help to fill the table.
+// A *hold* is a slot that a client of an earlier process may still read or write. It is not reused
+// until the file locks of all such clients are gone.
+// Threads: any. The class has no thread of its own, but uses the Copier's threads to fill the
+//   table.
 #pragma once
 
 #include "memory/copier.h"
@@ -18,23 +23,31 @@ class WarmRestart {
   WarmRestart(Segment& segment, Pool& pool, Blocks& blocks, Copier& copier)
       : segment_(segment), pool_(pool), blocks_(blocks), copier_(copier) {}
 
-  // Returns the manifest if the pool that it describes suits these options; else null, and why.
+  // Returns the manifest if its pool is compatible with `options`. Otherwise returns null and sets
+  // `*why`.
   static std::unique_ptr<Manifest> claim(const Descriptor& data, const Descriptor& manifest,
                                          const NodeOptions& options, std::string* why);
   void take_slots(std::unique_ptr<Manifest> manifest);  // REQUIRES: nobody uses the pool yet.
-  void restore_namespaces();  // It comes after the SSD's journals, and before any client.
+  // Call this after the SSD's journals are restored, and before any client connects.
+  void restore_namespaces();
   bool pending() const { return pending_.load(); }
-  // It comes before the removal, and returns whether a block that is still to come had a pin.
+  // Keeps a block from being restored; call it before removing the block from the table. Returns
+  // whether the block was waiting to be restored with a persistent pin.
   bool note_removal(const BlockKey& key, const Namespace& space);
-  void note_removal_of_all(const Namespace& space);  // the same
-  // These two end pending(), and return the number of blocks that the manifest had.
+  // Keeps all of a namespace's blocks from being restored; call it before removing them.
+  void note_removal_of_all(const Namespace& space);
+  // commit() restores the manifest's blocks, and drop() discards them. Both clear pending(), and
+  // return the number of blocks in the manifest.
   uint64_t commit() { return settle(true); }
   uint64_t drop() { return settle(false); }
-  bool free_holds();  // Returns whether any are left.
+  // Frees the slots whose old clients have unmapped the pool. Returns whether any are still held.
+  bool free_holds();
   uint64_t held_bytes() const;
-  std::pair<uint64_t, uint64_t> grants_and_leases() const;  // for an audit
+  // Returns how many uncommitted slots and how many leases this object holds, for Node::audit().
+  std::pair<uint64_t, uint64_t> grants_and_leases() const;
 
-  // Describes the table, the holds, and the slots of these sessions. REQUIRES: nothing else runs.
+  // Writes a manifest of all blocks in DRAM, and of the slots that clients may still access.
+  // REQUIRES: no other thread uses the node.
   Descriptor write_manifest(ManifestHead head, std::span<const std::shared_ptr<Session>> sessions,
                             std::string* error);
 
@@ -42,13 +55,16 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    EntryRef lease = kNoEntry;  // if its block is in the table; else the slot is granted
+    // Holds a lease if the slot's block is in the table, and kNoEntry if the slot is only
+    // allocated.
+    EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
-  // Blocks of the manifest that one thread settles, the oldest first.
+  // Lists the manifest's blocks that one thread restores or discards, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
-  // REQUIRES (these three): mutex_, held by the thread that is in settle().
-  bool deal(std::span<Lane> lanes);  // Returns whether there were any blocks left.
+  // Distributes the next blocks among the threads, and returns false if none were left.
+  // REQUIRES: the thread in settle() holds mutex_, also for the next two functions.
+  bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
 
@@ -57,13 +73,16 @@ class WarmRestart {
   Blocks& blocks_;
   Copier& copier_;
   std::atomic<bool> pending_{false};
-  mutable std::mutex mutex_;  // It guards the rest, and comes before a stripe's.
+  mutable std::mutex mutex_;  // Guards the members below, and is taken before any stripe's lock.
   std::unique_ptr<Manifest> manifest_;
   std::optional<Manifest::Cursor> next_block_;
   std::vector<std::pair<Namespace*, ManifestNamespace>> namespaces_;
-  std::vector<SlotId> slots_;  // of the manifest's blocks; kNoSlot where there is none
+  // Holds the slot of each block in the manifest, or kNoSlot if it could not be allocated.
+  std::vector<SlotId> slots_;
   size_t num_settled_ = 0;
-  std::unordered_set<uint64_t> removed_, pinned_;  // fingerprints
+  // These sets hold the fingerprints of the blocks removed during the restart, and of the
+  // manifest's pinned blocks.
+  std::unordered_set<uint64_t> removed_, pinned_;
   std::unordered_map<SlotId, Hold> holds_;
 };
 

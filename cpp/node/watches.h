@@ -1,5 +1,5 @@
-// The keys of one namespace whose tier has changed, for each session that watches it.
-// Threads: any. Its mutex is taken inside a stripe's.
+// Watches collects the keys whose tier has changed, for each session that watches a namespace.
+// Threads: any. mutex_ may be taken while a stripe is locked.
 #pragma once
 
 #include <utility>
@@ -11,10 +11,11 @@ namespace kvstore {
 class Watches {
  public:
   struct Changes {
-    bool resync = true;  // Some are lost, so any key may have changed.
+    bool resync = true;  // True if changes were lost, so that any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // It ends with its last owner. If the namespace has too many it is null, which means `resync`.
+  // Starts a watch, which lasts as long as the returned object. Returns null if the namespace has
+  // too many watches; take(nullptr) then always asks for a resync.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);
@@ -58,7 +59,7 @@ class Watches {
 
  private:
   static constexpr size_t kWatchesMax = 64;
-  std::mutex mutex_;  // It guards the next one, and every Changes in it.
+  std::mutex mutex_;  // Guards by_namespace_ and every Changes object in it.
   std::map<NamespaceId, std::vector<std::weak_ptr<Changes>>> by_namespace_;
 };
 
