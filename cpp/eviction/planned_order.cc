@@ -244,7 +244,7 @@ std::string PlannedOrder::audit() const {
       if (marks_[stripe][id].evict_first) bytes += shape_bytes(shape_of(stripe->header(id).length));
     });
   });
-  return bytes == evict_first_bytes() ? "" : "unwanted blocks are miscounted";
+  return bytes == evict_first_bytes() ? "" : "evict-first blocks are miscounted";
 }
 
 }  // namespace kvstore

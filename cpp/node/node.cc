@@ -479,7 +479,8 @@ std::string Node::describe_shortage(uint64_t length) {
                      std::to_string(blocks_.quotas.num_pinned()) + " blocks pinned, " +
                      std::to_string(blocks_.table.num_leased()) + " leased, " +
                      mib_text(limits_.view_bytes.load()) + " held by views";
-  if (warm_restart_.pending()) text += "; the blocks of the last process wait for a master";
+  if (warm_restart_.pending())
+    text += "; the blocks preserved across the restart wait for a master";
   const std::lock_guard lock(mutex_);
   if (!population_error_.empty()) text += "; the pool stopped growing: " + population_error_;
   return text;

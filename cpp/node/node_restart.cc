@@ -64,7 +64,7 @@ void Node::begin_keeping_pool() {
 Descriptor Node::write_manifest(std::string* error) {
   stop();
   if (!late_slots_.wait_for_none(monotonic_now() + kLateReadsWait)) {
-    *error = "a disk that hangs may still read into the pool";
+    *error = "a read from a hung disk may still write into the pool";
     return {};
   }
   const Nanos now = monotonic_now();

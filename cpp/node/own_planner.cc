@@ -51,7 +51,7 @@ void OwnPlanner::step(Nanos now) {
     blocks_.hints.apply(terms_of(*plan_, now_), now_);
   } catch (const std::bad_alloc&) {
     plan_.reset();
-    add_notice("warning", "the adaptive policy ran out of memory, and learns anew");
+    add_notice("warning", "the adaptive policy ran out of memory, and has reset its statistics");
   }
   due_.store(now_ + kStepPause);
   due_bytes_.store(blocks_.table.counters().committed_bytes.load() + pool_bytes_ / kStepShare);

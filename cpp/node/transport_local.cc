@@ -34,7 +34,7 @@ LocalTransport::LocalTransport(std::shared_ptr<Node> node, const std::string& na
       session_(node_->open_session(namespace_digest, part_bytes)),
       hit_stats_(node_->hit_stats().open(namespace_digest)) {
   if (session_ == nullptr)
-    throw std::length_error("this node has no names left for another namespace or size of parts");
+    throw std::length_error("this node has reached its limit of namespaces or part sizes");
 }
 
 LocalTransport::~LocalTransport() { end(); }

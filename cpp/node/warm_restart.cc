@@ -19,11 +19,11 @@ std::unique_ptr<Manifest> WarmRestart::claim(const Descriptor& data, const Descr
   if (claimed == nullptr) return nullptr;
   const ManifestHead& head = claimed->head();
   if (head.data_inode != inode_of(data.fd())) {
-    *why = "its manifest is another pool's";
+    *why = "its manifest describes a different pool";
   } else if (head.dram_bytes != options.dram_bytes) {
     *why = "it has " + mib_text(head.dram_bytes) + ", not " + mib_text(options.dram_bytes);
   } else if ((head.in_cluster != 0) != options.in_cluster) {
-    *why = options.in_cluster ? "its node was in no cluster" : "its node was in a cluster";
+    *why = options.in_cluster ? "its node was not in a cluster" : "its node was in a cluster";
   } else if (const Nanos now = monotonic_now(); now < head.written || now > head.expires) {
     *why = "its deadline has passed";
   } else {
@@ -44,7 +44,7 @@ void WarmRestart::take_slots(std::unique_ptr<Manifest> manifest) {
   ManifestHold hold;
   for (uint32_t i = 0; i < head.num_holds && cursor.next(&hold); ++i) {
     const auto slot = pool_.adopt(hold.place);
-    require(slot.has_value(), "the holds of a manifest lie apart, and within its pool");
+    require(slot.has_value(), "a manifest's held slots are disjoint and within its pool");
     held_at[hold.place.extents.front().offset] = *slot;
     holds_[*slot] = {hold.place.length, hold.locks};
   }
