@@ -94,18 +94,19 @@ void PlannedOrder::protect(const LockedStripe& stripe, uint32_t id) {
   if (mark.evict_first) reclassify(stripe, id);
 }
 
-void PlannedOrder::protect_head(const LockedStripe& stripe, uint32_t id) {
+void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
   if (on_ && shares_grace(order_.stamp_of(stripe, id), stripe->header(id).length))
     protect(stripe, id);
 }
 
 // Other puts may have committed since this put began, so its blocks are assigned their grace period
 // only now.
-void PlannedOrder::end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes) {
+void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
+                           uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
   stripes_.for_keys(chain, space, [&](size_t i, const BlockName& name) {
     const auto [stripe, id] = stripes_.find(name);
-    if (id != kNotHere) i < num_head ? protect_head(stripe, id) : protect(stripe, id);
+    if (id != kNotHere) i < num_prefix ? protect_prefix(stripe, id) : protect(stripe, id);
     return true;
   });
   try {

@@ -42,7 +42,7 @@ class PlannedOrder {
         clock_(clock),
         order_(order),
         quotas_(quotas),
-        head_bytes_max_(Grace::head_max(pool_bytes)),
+        prefix_bytes_max_(Grace::prefix_max(pool_bytes)),
         grace_(pool_bytes) {}
   bool on() const { return on_; }
 
@@ -58,13 +58,13 @@ class PlannedOrder {
   // be protected along with a put's new blocks. A client's explicit touch has no such limit,
   // because it may replace a put of blocks that are already stored.
   bool shares_grace(Stamp stamp, uint64_t length) const {
-    return static_cast<uint16_t>(~stamp) * length < head_bytes_max_;
+    return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
-  void protect_head(const LockedStripe& stripe, uint32_t id);
+  void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Starts the grace period of a committed put. The first `num_head` keys are its prefix.
+  // Starts the grace period of a committed put. The first `num_prefix` keys are its prefix.
   // REQUIRES: no stripe is locked. The same holds for hand_over() and renew().
-  void end_put(KeySpan chain, size_t num_head, const Namespace& space, uint64_t bytes);
+  void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
   // Reserves blocks that a prefill engine has used, until a decode engine reads them.
   void hand_over(KeySpan keys, const Namespace& space);
   // Adopts the plan's age limits and extends its lifetime. The caller applies the per-block hints
@@ -130,7 +130,7 @@ class PlannedOrder {
   const BatchClock& clock_;
   EvictionOrder& order_;
   Quotas& quotas_;
-  const uint64_t head_bytes_max_;
+  const uint64_t prefix_bytes_max_;
   PerStripe<std::vector<Mark>> marks_;  // The index is the entry id.
   std::atomic<uint64_t> until_{0};      // The current plan expires at this BatchClock time.
   // Blocks last accessed before their list's cutoff time are the preferred victims.

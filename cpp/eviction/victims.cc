@@ -12,7 +12,7 @@ constexpr uint64_t kStealAgeRatio = 2;
 std::optional<LockedEntry> Victims::next(const Query& query) {
   if (query.size_class) return oldest(*query.size_class, query.limit);
   if (planned_.is_active(clock_.current())) {
-    if (auto found = given_up(query); found || query.spares_wanted) return found;
+    if (auto found = given_up(query); found || query.spares_retained) return found;
   }
   return query.tenant == nullptr ? std::nullopt : quotas_.oldest(*query.tenant, query.limit);
 }

@@ -27,7 +27,7 @@ class Victims {
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
     // If true, blocks that the plan retains are spared, because the space is not needed yet.
-    bool spares_wanted = false;
+    bool spares_retained = false;
   };
   // Returns the next victim, which is neither leased nor pinned, with its stripe locked.
   std::optional<LockedEntry> next(const Query& query);

@@ -50,9 +50,9 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
       (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
   if (growing()) return take_slot(length, limits);  // A growing pool evicts nothing.
-  const Quotas::MayEvict hint = victims_.may_evict(*tenant);
-  if (hint == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
-  if (hint == Quotas::MayEvict::kNothing) return std::nullopt;
+  const Quotas::MayEvict may_evict = victims_.may_evict(*tenant);
+  if (may_evict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
+  if (may_evict == Quotas::MayEvict::kNothing) return std::nullopt;
   // The tenant must free the space by evicting its own blocks, which may be of any size.
   for (uint64_t freed = 0;;) {
     if (freed >= length) {
@@ -120,12 +120,12 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
 // Evicts a block of an over-quota tenant. Victims may be of any size class, so compaction is tried
 // first to turn the holes they leave into a free frame.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
-                               bool spares_wanted) {
+                               bool spares_retained) {
   if (!victims_.has_quotas()) return false;
   const Compacted compacted = compact_for(shape);
   if (compacted != Compacted::kTooFewHoles) return compacted == Compacted::kFrameFreed;
   return std::ranges::any_of(victims_.over_quota(), [&](Tenant* tenant) {
-    return evict_one({limits.stamp, tenant, {}, spares_wanted}, limits).has_value();
+    return evict_one({limits.stamp, tenant, {}, spares_retained}, limits).has_value();
   });
 }
 

@@ -51,7 +51,7 @@ class Evictor {
   enum class Compacted : uint8_t { kFrameFreed, kTooFewHoles, kStuck };
   Compacted compact_for(const Shape& shape);
   bool evict_over_quota(const Shape& shape, const EvictionLimits& limits,
-                        bool spares_wanted = false);
+                        bool spares_retained = false);
   bool evict_by_plan(const Shape& shape, const EvictionLimits& limits);
   // Evicts one block and returns its length in bytes, or nullopt if none could be evicted.
   std::optional<uint64_t> evict_one(const Victims::Query& query, const EvictionLimits& limits);

@@ -42,12 +42,12 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
   const uint64_t room = tenant != nullptr && tenant->dram.has_quota()
                             ? static_cast<uint64_t>(tenant->dram.bytes())
                             : pool_bytes_;
-  const Nanos life =
+  const Nanos ttl =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
   // The threshold has jitter. Otherwise a prompt's ranks would always be refreshed in the same
   // order, and the first rank's blocks would always be evicted first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
-  return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= life ||
+  return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;
 }
 

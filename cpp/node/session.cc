@@ -26,14 +26,14 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   // time.
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
-  const KeySpan keys = request.keys.subspan(left_out), head = keys.first(request.skip - left_out);
+  const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
   batch->skipped_depth = request.omitted + left_out;
   if (request.has_long_prefix()) {
     registered = resume_chain(request, now);
-    batch->parent_held = blocks_.chains.add(*registered, blocks_.stripes.name(head[0], space_),
+    batch->parent_held = blocks_.chains.add(*registered, blocks_.stripes.name(prefix[0], space_),
                                             batch->skipped_depth, false);
   } else {
-    batch->parent_held = touch_prefix(head, batch->skipped_depth, number);
+    batch->parent_held = touch_prefix(prefix, batch->skipped_depth, number);
   }
   if (hands_over.load()) blocks_.planned.hand_over(keys, space_);
   const size_t count = request.keys.size() - request.skip;
@@ -45,7 +45,7 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   const bool lacks_room = batch->lacks_room(), is_stale = registered && registered->batch < number;
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = registered && lacks_room;
-    const KeySpan skipped = whole ? KeySpan(registered->keys) : head;
+    const KeySpan skipped = whole ? KeySpan(registered->keys) : prefix;
     // The extra capacity lets begin_grace() append the new keys without allocating.
     batch->skipped.reserve(skipped.size() + count);
     batch->skipped.assign(skipped.begin(), skipped.end());
@@ -101,14 +101,14 @@ void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
 }
 
 // Touches the blocks of a prefix, and returns whether the node holds the last one.
-bool Session::touch_prefix(KeySpan head, size_t first_depth, uint64_t number) {
+bool Session::touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number) {
   bool held = true;
-  blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
+  blocks_.stripes.for_keys(prefix, space_, [&](size_t i, const BlockName& name) {
     const size_t depth = std::min(first_depth + i, kBatchBlocksMax - 1);
     held = blocks_.table.touch(name, make_stamp(number, depth), false);
     return true;
   });
-  blocks_.chains.note_touches(space_, head.size());
+  blocks_.chains.note_touches(space_, prefix.size());
   return held;
 }
 
@@ -119,12 +119,12 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
     return std::move(*known);
   RegisteredPrefix chain = blocks_.chains.begin(hands_over.load(), now);
   chain.has_lost = request.omitted > 0 && id != 0;
-  const KeySpan head = request.keys.first(request.skip);
-  blocks_.stripes.for_keys(head, space_, [&](size_t i, const BlockName& name) {
+  const KeySpan prefix = request.keys.first(request.skip);
+  blocks_.stripes.for_keys(prefix, space_, [&](size_t i, const BlockName& name) {
     blocks_.chains.add(chain, name, request.omitted + i, false);
     return true;
   });
-  if (hands_over.load()) blocks_.planned.hand_over(head, space_);
+  if (hands_over.load()) blocks_.planned.hand_over(prefix, space_);
   blocks_.chains.note_touches(space_, chain.num_held);
   return chain;
 }
@@ -272,14 +272,14 @@ Exemption Session::exemption_of(const GrantBatch& batch) const {
 
 void Session::begin_grace(GrantBatch& batch, std::span<const Status> results) {
   std::vector<BlockKey> keys = std::move(batch.skipped);
-  const size_t num_head = keys.size();
+  const size_t num_prefix = keys.size();
   uint64_t bytes = 0;
   for (size_t i = 0; i < results.size(); ++i) {
     if (results[i] == Status::kOk) bytes += shape_bytes(shape_of(batch.items[i].length));
     if (results[i] == Status::kOk || results[i] == Status::kExists)
       keys.push_back(batch.items[i].key);
   }
-  blocks_.planned.end_put(keys, num_head, space_, bytes);
+  blocks_.planned.end_put(keys, num_prefix, space_, bytes);
 }
 
 bool Session::abort(const Id& id) {
@@ -324,7 +324,7 @@ void Session::keep(const std::shared_ptr<LeaseBatch>& batch, Nanos now) {
   if (batch->needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_add(1);
   if (!over_) return;
   batch->release_asked = true;
-  if (batch->reading == 0) let_go(*batch, true);
+  if (batch->reading == 0) end_leases(*batch, true);
 }
 
 bool Session::may_have_missed_upserts(Nanos now) const {
@@ -382,7 +382,7 @@ bool Session::begin_read(LeaseBatch& batch) {
 bool Session::end_read(LeaseBatch& batch) {
   const std::lock_guard lock(mutex_);
   if (--batch.reading > 0 || !batch.release_asked) return false;
-  let_go(batch, false);
+  end_leases(batch, false);
   return true;
 }
 
@@ -390,12 +390,12 @@ Released Session::release(LeaseBatch& batch) {
   const std::lock_guard lock(mutex_);
   if (batch.ended) return batch.revoked ? Released::kRevoked : Released::kHeld;
   batch.release_asked = true;
-  if (batch.reading == 0) let_go(batch, false);
+  if (batch.reading == 0) end_leases(batch, false);
   return Released::kHeld;
 }
 
 // Releases the batch's leases. REQUIRES: mutex_ is held, and no read is in progress.
-void Session::let_go(LeaseBatch& batch, bool revoked) {
+void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.ended = true;
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
@@ -527,7 +527,7 @@ size_t Session::revoke_overdue(Nanos now) {
   size_t blocks = 0;
   for (const auto& batch : overdue) {
     blocks += batch->items.size();
-    let_go(*batch, true);
+    end_leases(*batch, true);
   }
   return blocks;
 }
@@ -546,21 +546,21 @@ uint64_t Session::stuck_bytes(Nanos now) const {
 
 // Revokes the session's leases, including zero-copy views if `views` is set. A lease that is being
 // read ends when its last read does. REQUIRES: mutex_ is held.
-void Session::let_go_of(bool views) {
+void Session::revoke_leases(bool views) {
   std::vector<std::shared_ptr<LeaseBatch>> ending;
   for (const auto& [id, batch] : leases_) {
     if (views || batch->kind == LeaseKind::kCopying) ending.push_back(batch);
   }
   for (const auto& batch : ending) {
     batch->release_asked = true;
-    if (batch->reading == 0) let_go(*batch, true);
+    if (batch->reading == 0) end_leases(*batch, true);
   }
 }
 
 void Session::end_copying() {
   if (outlives_node()) return;
   const std::lock_guard lock(mutex_);
-  let_go_of(false);
+  revoke_leases(false);
 }
 
 void Session::end_all() {
@@ -571,15 +571,14 @@ void Session::end_all() {
   }
   end();
   const std::lock_guard lock(mutex_);
-  let_go_of(true);
+  revoke_leases(true);
 }
 
 bool Session::end_all_if_idle() {
   {
     const std::lock_guard lock(mutex_);
-    const bool views = std::ranges::any_of(leases_, [](const auto& registered) {
-      return registered.second->kind == LeaseKind::kView;
-    });
+    const bool views = std::ranges::any_of(
+        leases_, [](const auto& lease) { return lease.second->kind == LeaseKind::kView; });
     if (views || !grants_.empty() || !pins_.empty()) return false;
     over_ = true;
   }
@@ -593,7 +592,7 @@ void Session::end() {
   {
     const std::lock_guard lock(mutex_);
     for (const auto& [high, batch] : grants_) attempts.push_back(batch->id);
-    let_go_of(false);
+    revoke_leases(false);
     for (const auto& [key, pins] : pins_) {
       for (uint32_t i = 0; i < pins.count; ++i) blocks_.table.unpin(key, space_, pins.generation);
     }

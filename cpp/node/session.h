@@ -166,7 +166,7 @@ class Session {
   // Pins of removed blocks are cleaned up only once the session has at least this many pins.
   static constexpr size_t kPinsKept = 1024;
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
-  bool touch_prefix(KeySpan head, size_t first_depth, uint64_t number);
+  bool touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number);
   RegisteredPrefix resume_chain(const PutRequest& request, Nanos now);
   bool begin_attempt(const Id& attempt);
   void describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const;
@@ -174,9 +174,9 @@ class Session {
   bool grant_items(GrantBatch& batch, bool chain, bool unwritten);
   Exemption exemption_of(const GrantBatch& batch) const;
   void begin_grace(GrantBatch& batch, std::span<const Status> results);
-  void let_go(LeaseBatch& batch, bool revoked);
+  void end_leases(LeaseBatch& batch, bool revoked);
   void sweep_pins();
-  void let_go_of(bool views);
+  void revoke_leases(bool views);
   bool may_have_missed_upserts(Nanos now) const;
   bool outlives_node() const { return mapping_lock != 0 && limits_.keeping_pool.load(); }
   void abort_slots(const GrantBatch& batch);

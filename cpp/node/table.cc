@@ -177,7 +177,7 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   order_.touch(stripe, id, stamp, used);
   // A cluster client sends a touch instead of a put for blocks that are already stored, so a touch
   // protects a block from eviction just as a put does.
-  used ? planned_.protect(stripe, id) : planned_.protect_head(stripe, id);
+  used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
 

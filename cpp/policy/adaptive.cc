@@ -143,7 +143,7 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   turn.last_name = chain.back().name;
   turn_at(turn.last_name) = turn;
   begin_waits(chain, share, turn);
-  const size_t covered = std::clamp<size_t>(Grace::head_max(num_kept_ - added), 1, chain.size());
+  const size_t covered = std::clamp<size_t>(Grace::prefix_max(num_kept_ - added), 1, chain.size());
   protect(chain[covered - 1].id, added);
   new_blocks_ += goes_on ? chain.size() - skip : chain.size();
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
@@ -169,18 +169,19 @@ void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const
 
 Ticks AdaptivePolicy::extend(BlockId parent, const Link& link) {
   if (link.id >= blocks_.size()) blocks_.resize(link.id + 1);
-  const Block head = blocks_[parent];
-  blocks_[link.id].needs_tail = head.needs_tail;
+  const Block parent_block = blocks_[parent];
+  blocks_[link.id].needs_tail = parent_block.needs_tail;
   if (const auto wait = ghosts_.take(link.name, now_))
     model_.end_wait(wait->of, wait->since, now_, 1, true);
-  model_.join_wait(head.of, head.since, now_);
-  keep(link.id, head.kept ? parent : kNoBlock, head.share, {head.of, head.since});
-  if (head.kept) {
+  model_.join_wait(parent_block.of, parent_block.since, now_);
+  keep(link.id, parent_block.kept ? parent : kNoBlock, parent_block.share,
+       {parent_block.of, parent_block.since});
+  if (parent_block.kept) {
     protect(link.id, 1);
   } else {
     evict(link.id, link.name);
   }
-  return head.since;
+  return parent_block.since;
 }
 
 void AdaptivePolicy::train() {

@@ -19,7 +19,7 @@ namespace kvstore {
 
 class Grace {
  public:
-  static uint64_t head_max(uint64_t pool_size) { return pool_size / kHeadShare; }
+  static uint64_t prefix_max(uint64_t pool_size) { return pool_size / kPrefixShare; }
   // `pool_size` has the same unit, bytes or blocks, as the sizes passed to commit().
   explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}
   void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
@@ -61,7 +61,7 @@ class Grace {
   }
 
  private:
-  static constexpr uint64_t kPoolShare = 32, kHeadShare = 16, kSeconds = 3, kSecond = 1'000'000;
+  static constexpr uint64_t kPoolShare = 32, kPrefixShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
     // Holds the put's commit time, or the previous put's while this one is uncommitted.
     uint64_t batch = 0;
