@@ -1,4 +1,5 @@
-// How a node takes over the pool of the process before it, and hands it on (node.h, warm_restart.h).
+// This file has Node's methods for a warm restart: taking over the previous process's pool, and
+// passing the pool on to the next process (node.h, warm_restart.h).
 #include <stdexcept>
 
 #include "node/node.h"
@@ -63,7 +64,7 @@ void Node::begin_keeping_pool() {
 Descriptor Node::write_manifest(std::string* error) {
   stop();
   if (!late_slots_.wait_for_none(monotonic_now() + kLateReadsWait)) {
-    *error = "a disk that hangs may still read into the pool";
+    *error = "a read from a hung disk may still write into the pool";
     return {};
   }
   const Nanos now = monotonic_now();
