@@ -11,14 +11,19 @@ namespace {
 constexpr std::chrono::milliseconds kStep{250};
 constexpr Nanos kDelay = 500 * kMillisecond, kSharedDelay = 1'500 * kMillisecond;
 constexpr Nanos kWishTtl = 10'000 * kMillisecond;
-constexpr Nanos kSaveWithin = 60'000 * kMillisecond;  // after a block's match
-constexpr Nanos kCalm = 600'000 * kMillisecond;       // before the sample grows again
-constexpr double kFadeNanos = 6 * 3600e9;             // Older matches count less.
-constexpr size_t kUnlikely = 24;  // more sampled keys in a match than four times the mean
-// Of the sampled keys that the store holds.
+// An engine is expected to store a missed block within this time after the match.
+constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
+// The sampling rate must have been stable for this long before it is raised again.
+constexpr Nanos kCalm = 600'000 * kMillisecond;
+// The weight of past matches decays exponentially with this time constant.
+constexpr double kFadeNanos = 6 * 3600e9;
+// A match is ignored if its sampled keys exceed four times the expected number by this margin.
+constexpr size_t kUnlikely = 24;
+// The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// It begins with the key's lot, so that a smaller sample can be cut from a cache.
+// Returns the key's id in the shadow caches. The id starts with the key's sampling hash, so that
+// entries can be filtered by id when the sampling rate drops.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -39,7 +44,8 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
     if (match.keys.empty()) match.keys.reserve(2 * (keys.size() >> shift) + 1);
     match.keys.push_back(key);
   }
-  if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;  // They are not random.
+  // Far too many sampled keys mean that the keys are not random, and would skew the curve.
+  if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;
   if (match.keys.empty()) {
     blocks_.fetch_add(match.blocks, std::memory_order_relaxed);
     missed_.fetch_add(match.missed, std::memory_order_relaxed);
@@ -56,7 +62,8 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
 }
 
 void Curve::enqueue(wire::SampledMatch match) {
-  if (stopped_ || num_waiting_ >= wire::kSamplesMax) return;  // The next step thins the sample.
+  // A full queue drops the match, and the next step() lowers the sampling rate.
+  if (stopped_ || num_waiting_ >= wire::kSamplesMax) return;
   try {
     if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
   } catch (const std::system_error&) {
@@ -96,7 +103,7 @@ wire::LiveCurve Curve::read() const {
   return curve;
 }
 
-// ---- the thread --------------------------------------------------------------------------------
+// ---- the background thread ----------------------------------------------------------------------
 
 void Curve::stop() {
   {
@@ -137,13 +144,13 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   std::unique_lock lock(mutex_);
   const auto bytes_before = static_cast<double>(published_.dram_bytes + published_.ssd_bytes);
   lock.unlock();
-  // What was counted is of other sizes if nodes have come or gone.
+  // If nodes have joined or left, the counts so far describe another capacity, so reset them.
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   if (std::abs(bytes - bytes_before) > bytes / 8) {
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = idle_ = 0;
   }
-  // The SSD tier evicts by age, unless a plan covers it.
+  // The SSD tier evicts by LRU under every policy except the adaptive one.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
   const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -159,15 +166,16 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   measure(size);
   choose_shift(held, overloaded, now);
   const unsigned shift = shift_.load();
-  if (shift < before) restart(size, policy, now);  // The further keys would all miss.
+  // A higher sampling rate needs a restart, because all newly sampled keys would count as misses.
+  if (shift < before) restart(size, policy, now);
   const double sampled = capacity_ > 0 ? std::ldexp(capacity_, -static_cast<int>(shift)) : kHeldMax;
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // Only a store that is far from full has more, and then no cache evicts what it holds.
+    // The size cap only applies to a store that is far from full, where no shadow cache evicts.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
-  // Samples that wait are thinned at once, and an overload does not wait for the other masters.
+  // Under overload, replay the queued matches now instead of waiting for other masters' samples.
   const Nanos due = now - (overloaded ? 0 : shared_ ? kSharedDelay : kDelay);
   for (; !waiting_.empty() && waiting_.begin()->first <= due; waiting_.erase(waiting_.begin()))
     replay(waiting_.begin()->second);
@@ -185,8 +193,8 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Another master's key arrives late, so the counts since its match have missed it. In a store that
-// replaces its blocks within seconds, that is a large share of the keys.
+// Adds a key that arrived late from another master to the block counts taken since its match. In a
+// store that turns over within seconds, such keys are a large share of the sample.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -218,8 +226,8 @@ size_t Curve::count_held(Nanos now) {
   return held;
 }
 
-// A store that is not full holds only a share of what it could. One that was filled before the
-// curve began holds blocks that were never seen here, until as many bytes have been put again.
+// Estimates the store's capacity in blocks from the sample. The count is scaled up if the store is
+// not full, and also while the store still holds blocks from before sampling began.
 void Curve::measure(const Holdings::Size& size) {
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   const auto used = static_cast<double>(size.used_bytes);
@@ -253,8 +261,8 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   shift_.store(shift);
 }
 
-// Misses are counted, not hits: whether a system prompt's few blocks are in the sample would move
-// the hits far more.
+// Replays a match through the shadow caches. It counts misses instead of hits, because hits depend
+// heavily on whether the few blocks of a popular system prompt happen to be sampled.
 void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
@@ -272,12 +280,13 @@ void Curve::replay(const wire::SampledMatch& match) {
   }
 }
 
-// A real store hits as a somewhat smaller cache does, since its nodes leave gaps in chains. So the
-// curve slides along the sizes until it meets today's real ratio, but by a fifth at most: what is
-// missed beyond that has other causes.
+// Shifts the curve along the capacity axis towards the measured hit ratio. A real store behaves
+// like a slightly smaller cache, because its nodes' evictions leave gaps in chains. The shift is at
+// most a fifth of the capacity, since a larger difference has other causes.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  constexpr double kSlideMax = 0.3;  // of the way to the next point
+  // The shift is a fraction of the distance between two points of the curve.
+  constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
   Ratios next;
@@ -288,7 +297,7 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // Where the curve is flat at today's size, a small difference says nothing of the sizes.
+  // Damp the shift where the curve is flat, since a small error there would imply a large shift.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;

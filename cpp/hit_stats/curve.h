@@ -1,14 +1,16 @@
-// The hit ratio over capacity, from live matches.
+// Curve estimates, from live prefix matches, the hit ratio that the store would have at other
+// capacities.
 //
-// A sample of the keys goes through small caches without bytes, which run the store's policy at a
-// quarter to eight times its size. Today's size is measured, not computed: it is the number of
-// sampled keys that the store really holds. So ranks, replicas, other KV groups and rounding all
-// count without being known here.
+// A sample of the keys is replayed through small *shadow caches*, which hold no data and run the
+// store's eviction policy at a quarter to eight times its capacity. The current capacity is
+// measured as the number of sampled keys that the store really holds. That accounts for ranks,
+// replicas, other KV groups and rounding without modelling them.
 //
-// Masters sample the same keys and pass their samples to each other. A match therefore waits for
-// `delay`, until those of the others have come, and all are taken in the order of their times.
+// All masters sample the same keys and exchange their samples. A match is therefore replayed after
+// a short delay, when the other masters' samples have arrived and all can be sorted by time.
 //
-// Threads: any. Its own thread starts with the first sample, and sleeps while none waits.
+// Any thread may call a Curve. It owns a background thread, which starts with the first sample and
+// sleeps while none is queued. The Holdings and EvictionRecords must outlive that thread.
 #pragma once
 
 #include <condition_variable>
@@ -26,11 +28,11 @@ namespace kvstore {
 
 class Curve {
  public:
-  // With `shared`, somebody calls take_samples() for the other masters.
+  // Set `shared` if the owner calls take_samples() to send the samples to other masters.
   Curve(const Holdings& holdings, EvictionRecords& eviction_records, bool shared)
       : holdings_(holdings), eviction_records_(eviction_records), shared_(shared) {}
   ~Curve() { stop(); }
-  void stop();  // Afterwards it no longer looks at the holdings.
+  void stop();  // Joins the background thread, which then no longer reads the Holdings.
 
   void add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nanos now);
   wire::Samples take_samples(Nanos now);
@@ -51,11 +53,12 @@ class Curve {
     uint64_t seed;
     Nanos time;
   };
-  struct Count {  // of the blocks that the store held at one step, estimated from the sample
+  // A Count is the number of blocks that the store held at one time, estimated from the sample.
+  struct Count {
     Nanos time;
     uint64_t blocks;
   };
-  void enqueue(wire::SampledMatch match);  // REQUIRES: mutex_ held.
+  void enqueue(wire::SampledMatch match);  // REQUIRES: mutex_ is held.
   void run();
   void step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos now);
   void restart(const Holdings::Size& size, PolicyKind policy, Nanos now);
@@ -70,27 +73,34 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
+  // One in 2^shift_ keys is sampled. wish_ is the shift that this process needs, and shift_ is the
+  // largest that any master needs.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  std::atomic<uint64_t> blocks_{0}, missed_{0};  // since the last sampled match
+  // The blocks requested and missed since the last sampled match accumulate here.
+  std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
-  size_t num_waiting_ = 0, num_in_outbox_ = 0;       // keys
-  std::array<Nanos, kShiftMax + 1> wished_until_{};  // by the shift that another master wants
+  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // Both counts are in keys.
+  // wished_until_[s] is the time at which another master's request for sampling shift s expires.
+  std::array<Nanos, kShiftMax + 1> wished_until_{};
   wire::LiveCurve published_;
   bool stopped_ = false;
   std::condition_variable wake_;
   std::thread thread_;
 
-  // The thread's own.
+  // Only the background thread uses the fields below.
   std::multimap<Nanos, wire::SampledMatch> waiting_;
-  std::unordered_map<uint64_t, Seen> seen_;  // the sampled keys that are held, or may soon be
-  std::deque<Count> counts_;                 // of the last `delay`, the oldest first
+  // seen_ has the sampled keys that the store holds or may soon be given.
+  std::unordered_map<uint64_t, Seen> seen_;
+  std::deque<Count> counts_;  // counts_ spans the replay delay, oldest entry first.
   std::vector<std::unique_ptr<Shadow>> shadows_;
   PolicyKind policy_ = PolicyKind::kLru;
-  double capacity_ = 0;  // today's size in matched blocks; zero while it is not known
-  double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;  // These fade, as the misses do.
+  // The store's capacity is measured in matched blocks, and is zero until known.
+  double capacity_ = 0;
+  // These sums decay exponentially, at the same rate as the shadow caches' miss counts.
+  double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;
   uint64_t put_bytes_before_ = 0, evicted_before_ = 0;

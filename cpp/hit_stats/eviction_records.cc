@@ -8,13 +8,14 @@ namespace {
 constexpr uint64_t kEvictionRecordsMin = 1 << 16;
 constexpr unsigned kTagAt = 36, kCauseAt = 32;
 
-// A name's lowest bits choose the part and the bucket, and bits 35 to 62 are the tag.
+// The lowest bits of a block's hash (`name`) select the part and bucket. Bits 35 to 62 are the tag.
 uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagAt); }
 auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buckets.size() - 1)]; }
 
 }  // namespace
 
-// Both halves begin with all entries. Those in the wrong half are never found, and age out.
+// Grows the table by duplicating its buckets, because records keep too few bits to be rehashed. The
+// duplicates in the wrong buckets are never looked up, and age out.
 void EvictionRecords::grow(Buckets& buckets, bool sampled) const {
   const uint64_t wanted = std::max(kEvictionRecordsMin, held_.load(std::memory_order_relaxed) / 2) /
                           (sampled ? 4 : 1) / kParts / kWays;
@@ -36,11 +37,12 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
   for (size_t table = 0; table < ((name & kLongBit) != 0 ? 2U : 1U); ++table) {
     try {
       grow(part.tables[table], table == 1);
-    } catch (const std::bad_alloc&) {  // The horizon tells what was not remembered.
+    } catch (const std::bad_alloc&) {
+      // Advancing the horizon shows readers that records up to now may be missing.
       horizons_[table].store(tick, std::memory_order_relaxed);
       continue;
     }
-    // A bucket has its entries in order, the newest first.
+    // The records in a bucket are sorted newest first.
     auto& words = bucket_of(part.tables[table], name).words;
     const auto old = std::find_if(words.begin(), words.end() - 1,
                                   [&](uint64_t word) { return word >> kTagAt == tag; });

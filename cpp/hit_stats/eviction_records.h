@@ -1,7 +1,12 @@
-// Why and when blocks have gone, in eight bytes each. It remembers the last departures, about half as
-// many as the store holds blocks, and those of a sample of the keys for eight times as long.
-// A name is known by its bucket and 28 more bits, so one stranger in 30 million is mistaken.
-// Threads: any. Its mutexes are taken inside all others. It reads no clock: `now` is an argument.
+// EvictionRecords remembers why and when blocks left the store, so that misses can be explained. It
+// keeps about half as many records as the store has blocks, at eight bytes each. The records of a
+// sample of the keys are kept eight times as long.
+//
+// A record is identified by its bucket and a 28-bit tag, so about one lookup in 30 million is a
+// false positive.
+//
+// All methods are thread-safe. The mutexes are last in the lock order. The class reads no clock:
+// callers pass `now`.
 #pragma once
 
 #include <atomic>
@@ -14,7 +19,8 @@ namespace kvstore {
 
 class EvictionRecords {
  public:
-  static constexpr Nanos kTick = 100 * kMillisecond;  // Times are rounded down to it.
+  // The times of records are rounded down to a multiple of kTick.
+  static constexpr Nanos kTick = 100 * kMillisecond;
   explicit EvictionRecords(Nanos now) : start_(now) {}
   void add(EvictionRecord eviction_record, Nanos now);
   struct Known {
@@ -22,21 +28,25 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Every departure after this time is remembered: of all keys, or with `sampled` of the sample.
+  // Returns the time since which no record has been lost. With `sampled`, the answer is for the
+  // sampled keys, whose records are kept longer.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }
-  uint64_t num_evicted() const { return num_evicted_.load(); }  // from the last tier
+  // Returns how many blocks were evicted from the lowest tier, and so left the store.
+  uint64_t num_evicted() const { return num_evicted_.load(); }
 
  private:
   static constexpr size_t kParts = 16, kWays = 8;
   struct alignas(64) Bucket {
-    std::array<uint64_t, kWays> words{};  // tag (28 bits), cause (4), tick (32)
+    // Each word packs a 28-bit tag, a 4-bit cause and a 32-bit time in ticks.
+    std::array<uint64_t, kWays> words{};
   };
-  using Buckets = std::vector<Bucket>;  // Their number is zero or a power of two.
+  using Buckets = std::vector<Bucket>;  // The number of buckets is zero or a power of two.
   struct alignas(64) Part {
     mutable std::mutex mutex;
-    std::array<Buckets, 2> tables;  // of all keys and of the sample; guarded by mutex
+    // tables[0] covers all keys and tables[1] the sampled keys. `mutex` guards both.
+    std::array<Buckets, 2> tables;
   };
   Nanos time_of(uint32_t tick) const { return start_ + tick * kTick; }
   void grow(Buckets& buckets, bool sampled) const;

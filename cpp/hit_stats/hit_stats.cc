@@ -37,7 +37,8 @@ wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
              all.prompt_tokens.loaded - then.prompt_tokens.loaded,
              all.prompt_tokens.computed - then.prompt_tokens.computed},
             all.matched - then.matched,
-            all.found - std::min(all.found, then.found)};  // An earlier hit may be unread by now.
+            // `found` can shrink, because a client may report later that it could not read a hit.
+            all.found - std::min(all.found, then.found)};
   }
   return {};
 }
@@ -48,7 +49,8 @@ std::shared_ptr<HitStats::Space> HitStats::open(const std::string& digest,
                                                 const std::string& record) {
   const std::lock_guard lock(mutex_);
   if (spaces_.size() >= wire::kHitStatsSpacesMax && !spaces_.contains(digest))
-    return std::make_shared<Space>(digest);  // It is counted in no list.
+    // The table is full, so this namespace goes unreported.
+    return std::make_shared<Space>(digest);
   auto at = spaces_.find(digest);
   if (at == spaces_.end()) at = spaces_.emplace(digest, std::make_shared<Space>(digest)).first;
   Space& space = *at->second;
@@ -73,7 +75,7 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   });
 }
 
-// The sum counts tokens, since the namespaces' blocks differ in size.
+// The total over dropped namespaces is kept in tokens, because their block sizes differ.
 void HitStats::add_to_ended(const Space& space) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   const wire::MatchCount blocks = blocks_of(space);
@@ -138,7 +140,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // There are never more than the hits, though another master may have counted the client's match.
+  // Cap the unread blocks at the hits counted here, since another master may have answered the
+  // match.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -167,8 +170,9 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
-// A chain is stored from its head, so the blocks that the store has known come first. All of them
-// miss because the first one does, also those that are still held behind it.
+// A chain is stored front to back, so the missing keys that were once stored form a prefix of
+// `missing`. All of them get the first key's cause, even those that are still stored, because a
+// prefix match stops at the first gap.
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -176,7 +180,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // The sample stands in only for what the full table may have forgotten.
+  // Fall back on a sampled key's eviction record only if it is so old that the records of the
+  // neighbouring keys may have been overwritten.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -195,7 +200,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Beyond these it goes from one sampled key to the next, and ends halfway to the first unknown.
+  // Past the exact records, estimate how far the chain was stored: follow the sampled keys, and
+  // stop halfway to the first one that has no old record.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -1,7 +1,8 @@
-// What matches ask of a node or a master: their hits by tier and misses by cause, for each
-// namespace, and the hits that clients could not read. It passes each match on to the curve of hit
-// ratios, and to whoever records a trace.
-// Threads: any. It reads no clock: `now` is an argument.
+// HitStats counts the results of prefix matches at a node or master. For each namespace it keeps
+// the hits by tier, the misses by cause, and the hits that clients then failed to read. It also
+// feeds each match to the hit-ratio curve and the trace recorder.
+//
+// Methods are thread-safe unless noted. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include "hit_stats/curve.h"
@@ -13,7 +14,7 @@ namespace kvstore {
 class HitStats {
  public:
   using Keys = std::span<const BlockKey>;
-  // `of_master`: other masters may see a part of the matches.
+  // Set `of_master` in a master, where other masters may answer some of the cluster's matches.
   HitStats(const Holdings& holdings, EvictionRecords& eviction_records, bool of_master)
       : curve(holdings, eviction_records, of_master),
         holdings_(holdings),
@@ -22,8 +23,8 @@ class HitStats {
   static constexpr uint32_t kBlockTokensMax = 1 << 20;
   struct Space {
     explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
-    void note_block_tokens(
-        uint32_t tokens) {  // The first counts, so that sums of tokens only grow.
+    // Records the tokens per block. The first value wins, so that token totals never decrease.
+    void note_block_tokens(uint32_t tokens) {
       uint32_t none = 0;
       if (block_tokens.load(std::memory_order_relaxed) == 0 && tokens <= kBlockTokensMax)
         block_tokens.compare_exchange_strong(none, tokens);
@@ -34,47 +35,50 @@ class HitStats {
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
     std::atomic<Nanos> next_mark{0};
-    // Guarded by Demand's mutex.
+    // HitStats::mutex_ guards the fields below.
     wire::Label label;
-    std::string record;  // The first one counts.
+    std::string record;  // The first client to describe the namespace sets its record.
     wire::UnreadBlocks unread{};
     wire::PromptTokens prompt_tokens;
-    // The counts as they were at some moments of the recent period, oldest first.
+    // A mark is a snapshot of the counters, used to compute recent statistics. The oldest is first.
     std::vector<std::pair<Nanos, wire::RecentHitStats>> marks;
     Nanos idle_since = kNever;
   };
   std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
-  // Ends the namespaces that have had no blocks, and no holder of their Space, for that long. Their
-  // counts stay in one sum. Threads: one at a time.
+  // Drops the namespaces that have had no blocks and no users for `idle_for`, and adds their counts
+  // to one shared total. Only one thread may call this at a time.
   void end_idle(const std::function<bool(const std::string& digest)>& has_blocks, Nanos idle_for,
                 Nanos now);
 
-  // The first `hits` of the keys were found, and `on_disk` of these on an SSD.
+  // Counts a match that found the first `hits` keys, `on_disk` of them on an SSD.
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
-  // Adds what a client has counted. Returns false, and adds nothing, if the tally is malformed.
+  // Adds a client's counters. Returns false, and adds nothing, if the message is malformed.
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
-  Nanos period(Nanos now) const { return now - eviction_records_.start(); }  // of the counts
-  // Says why the first key is missing. With `named_only` it uses only what is known to be of this
-  // namespace: a master does not know whose blocks a lost node had.
+  // Returns how long the statistics have been collected.
+  Nanos period(Nanos now) const { return now - eviction_records_.start(); }
+  // Explains why the first key is missing. With `named_only`, only records tied to this namespace
+  // are used. That excludes the blocks of lost nodes, whose namespaces a master does not know.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
-  // Notes a key that has gone from a cluster, and whose namespace is not known.
+  // Adds an eviction record for a key whose namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
   bool lost_node_lately(Nanos now) const;
 
-  // Returns one tenant's or all, the busiest first, as far as one message has room.
+  // Returns the statistics of the tenant's namespaces, or of all if `tenant` is empty. The busiest
+  // come first, and the list is truncated to fit one message.
   std::vector<wire::SpaceHitStats> spaces(Nanos now, const std::string& tenant = {}) const;
-  // Returns the blocks that were asked for and found, for each namespace that has any.
+  // Returns the numbers of requested and found blocks for each namespace that has had a match.
   std::vector<wire::MatchCount> match_counts() const;
-  // Adds what other masters have counted.
+  // Adds another master's statistics to `sums`, namespace by namespace.
   static void merge(std::vector<wire::SpaceHitStats>* sums, std::vector<wire::SpaceHitStats> more);
 
   Curve curve;
   Recorder recorder;
 
  private:
-  void mark(Space& space, Nanos now);     // It precedes each change of the counts.
+  // Takes a snapshot of the counters if one is due. Call it before changing them.
+  void mark(Space& space, Nanos now);
   void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
-  // Returns how many of the missed keys are held, but out of the client's reach.
+  // Counts a lookup, and returns how many of its misses are stored but unreachable for the client.
   size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);
   std::optional<EvictionRecords::Known> find(const Space& space, const BlockKey& key,
                                              bool named_only) const;
@@ -84,8 +88,8 @@ class HitStats {
   std::atomic<bool> any_unnamed_{false};
   std::atomic<Nanos> lost_node_until_{0};
   mutable std::mutex mutex_;
-  std::map<std::string, std::shared_ptr<Space>> spaces_;  // guarded by mutex_
-  wire::MatchCount ended_blocks_{wire::kEndedSpaces};     // guarded by mutex_
+  std::map<std::string, std::shared_ptr<Space>> spaces_;  // mutex_ guards this field.
+  wire::MatchCount ended_blocks_{wire::kEndedSpaces};     // mutex_ guards this field.
 };
 
 }  // namespace kvstore

@@ -1,5 +1,5 @@
-// What a node or a master tells of its blocks to those who study the demand for them.
-// Threads: any.
+// Holdings is the read-only interface through which the hit statistics see the blocks of a node or
+// a cluster. Implementations must be thread-safe.
 #pragma once
 
 #include <span>
@@ -11,18 +11,19 @@ namespace kvstore {
 class Holdings {
  public:
   struct Size {
-    uint64_t dram_bytes = 0, ssd_bytes = 0;  // the capacities
-    uint64_t used_bytes = 0, blocks = 0;     // in both tiers
-    uint64_t put_bytes = 0;                  // It only grows.
+    uint64_t dram_bytes = 0, ssd_bytes = 0;  // Both fields are capacities, not usage.
+    uint64_t used_bytes = 0, blocks = 0;     // Usage is summed over both tiers.
+    uint64_t put_bytes = 0;                  // This counter is the running total of bytes put.
     PolicyKind policy = PolicyKind::kLru;
-    bool follows_plan = false;  // of the adaptive policy, which has this gain over LRU
+    // follows_plan is true while the adaptive policy is active. gain_ppm is its gain over LRU.
+    bool follows_plan = false;
     int64_t gain_ppm = 0;
   };
   virtual ~Holdings() = default;
   virtual Size size() const = 0;
   virtual bool holds(const BlockKey& key, uint64_t seed) const = 0;
   virtual size_t count_on_disk(std::span<const BlockKey> keys, uint64_t seed) const = 0;
-  // Says whether only nodes that are silent or gone have one of the block's shards.
+  // Returns true if some shard of the block is stored only on nodes that are silent or gone.
   virtual bool is_away(const BlockKey&) const { return false; }
 };
 

@@ -1,5 +1,6 @@
-// Keeps the matches of a node or master for those who record a trace, until they fetch them.
-// Threads: any. It reads no clock: `now` is an argument.
+// Recorder buffers the prefix matches of a node or master until the tools that are recording a
+// trace fetch them.
+// All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <atomic>
@@ -14,11 +15,13 @@ namespace kvstore {
 
 class Recorder {
  public:
-  struct Recording {  // It is guarded by the recorder's mutex, and ends with its last owner.
+  // A Recording runs until its last shared_ptr is dropped. The Recorder's mutex guards its fields.
+  struct Recording {
     wire::Recorded recorded;
     size_t num_names = 0;
   };
-  std::shared_ptr<Recording> begin() {  // Returns null if there are too many.
+  // Starts a recording. Returns null if kRecordingsMax are already running.
+  std::shared_ptr<Recording> begin() {
     const std::lock_guard lock(mutex_);
     std::erase_if(recordings_, [](const auto& each) { return each.expired(); });
     if (recordings_.size() == kRecordingsMax) return nullptr;
@@ -57,10 +60,11 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  static constexpr size_t kNamesBeside = 6;  // The rest of a match is as large as so many.
+  // The fixed fields of a recorded match take as much space as this many block hashes.
+  static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;
-  std::vector<std::weak_ptr<Recording>> recordings_;  // guarded by mutex_
+  std::vector<std::weak_ptr<Recording>> recordings_;  // mutex_ guards this field.
 };
 
 }  // namespace kvstore
