@@ -1,5 +1,8 @@
-// Requests that the master's Python side answers, on their way there and back.
-// Threads: any.
+// Calls passes requests from the C++ server to the master's Python code, and the answers back.
+//   1. A server thread queues a request with ask(), which makes event_fd() readable.
+//   2. Python fetches the request with take(), and calls answer().
+//   3. The server thread polls answered().
+// All methods are thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -17,13 +20,13 @@ namespace kvstore {
 
 class Calls {
  public:
-  // A tool's request and its answer are JSON texts. A client's clear is the least version that it
-  // asks for, and its answer is the version that was stored, or 0 if none could be.
+  // A tool's request and its answer are JSON strings. For a client's clear, the request is the
+  // minimum new namespace version, and the answer is the stored version, or 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;
-    std::string tenant;  // of the caller's token
-    std::string digest;  // of the caller's namespace
+    std::string tenant;  // The tenant comes from the caller's token.
+    std::string digest;  // The digest identifies the caller's namespace.
     Value request;
   };
   uint64_t ask(Call call) {
@@ -33,7 +36,8 @@ class Calls {
     asked_.signal();
     return last_;
   }
-  int event_fd() const { return asked_.fd(); }  // It is readable while somebody waits.
+  // Returns a descriptor that is readable while requests are queued.
+  int event_fd() const { return asked_.fd(); }
   std::vector<Call> take() {
     const std::lock_guard lock(mutex_);
     asked_.quiet();
@@ -42,9 +46,11 @@ class Calls {
   void answer(uint64_t name, Value value) {
     const std::lock_guard lock(mutex_);
     answers_[name] = std::move(value);
-    if (answers_.size() > kAnswersKept) answers_.erase(answers_.begin());  // Its caller has gone.
+    // Drop the oldest uncollected answer, whose caller has presumably disconnected.
+    if (answers_.size() > kAnswersKept) answers_.erase(answers_.begin());
   }
-  std::optional<Value> answered(uint64_t name) {  // once
+  // Removes and returns the answer to a call, or returns nullopt if there is none yet.
+  std::optional<Value> answered(uint64_t name) {
     const std::lock_guard lock(mutex_);
     auto found = answers_.extract(name);
     return found ? std::optional(std::move(found.mapped())) : std::nullopt;
@@ -54,7 +60,7 @@ class Calls {
   static constexpr size_t kAnswersKept = 1024;
   Event asked_;
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   uint64_t last_ = 0;
   std::vector<Call> waiting_;
   std::map<uint64_t, Value> answers_;

@@ -1,6 +1,6 @@
-// What a master's clients have lately said about nodes and removals. It is only shown to operators,
-// and decides nothing.
-// Threads: any. It reads no clock: `now` is an argument.
+// ClientComplaints collects the unreachable nodes and failed removals that clients have recently
+// reported. The master only shows them to operators, and bases no decision on them.
+// All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <map>
@@ -13,7 +13,7 @@ namespace kvstore {
 
 class ClientComplaints {
  public:
-  // REQUIRES: the epochs are those of members, which bounds their number.
+  // REQUIRES: `said` lists only current members, which bounds the memory used here.
   void add(const wire::Complaints& said, Nanos now) {
     const std::lock_guard lock(mutex_);
     note(&unreachable_, said.unreachable, now);
@@ -24,7 +24,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // The master misses this node too, so the network to its clients is not to blame.
+  // Drops the reports that a node is unreachable once the master has lost contact with it too,
+  // since the clients' network is then not at fault.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);
@@ -34,7 +35,8 @@ class ClientComplaints {
     return {lasting(unreachable_, timing.master.unreachable_after, now), lasting(blocking_, 0, now),
             now < failing_until_ ? failed_lately_ : 0};
   }
-  uint64_t failed_removals() const {  // since the start
+  // Returns the total number of failed removals since the master started.
+  uint64_t failed_removals() const {
     const std::lock_guard lock(mutex_);
     return failed_;
   }
@@ -60,7 +62,7 @@ class ClientComplaints {
   }
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   ByEpoch unreachable_, blocking_;
   uint64_t failed_ = 0, failed_lately_ = 0;
   Nanos failing_until_ = 0;

@@ -1,5 +1,5 @@
-// The copies that a master has ordered, from the order until its destination says that it is done.
-// Threads: any; callers hold the members' lock.
+// CopyOrders tracks each copy between nodes that the master has ordered, until the destination
+// reports the result. Callers must hold Members::lock().
 #pragma once
 
 #include <unordered_map>
@@ -13,7 +13,8 @@ class CopyOrders {
   struct Flight {
     NodeNumber source = 0, destination = 0;
     uint64_t bytes = 0;
-    std::vector<UnderReplicatedBlock> blocks{};  // They have one reason.
+    // All blocks of one order have the same CopyReason.
+    std::vector<UnderReplicatedBlock> blocks{};
   };
   using OnEnd = std::function<void(const Flight&, const wire::OrderDone&)>;
   CopyOrders(const Members& members, OnEnd on_end)
@@ -29,7 +30,7 @@ class CopyOrders {
  private:
   const Members& members_;
   const OnEnd on_end_;
-  std::map<uint64_t, Flight> flights_;  // by order
+  std::map<uint64_t, Flight> flights_;  // The key is the order's id.
   std::unordered_multimap<BlockKey, NodeNumber, HashKey> coming_;
   uint64_t next_order_ = 1;
 };

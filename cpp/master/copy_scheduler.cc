@@ -11,19 +11,22 @@ namespace {
 
 using wire::CopyReason;
 
-// The window of one node: what may be ordered from it and not be done.
+// These limits bound the unfinished copy orders that have the same source node.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;  // for requests and uses, of one node
-constexpr size_t kRecheckKeys = 16384;                    // in one tick
+// This limit bounds the copies queued per node for client requests and recently used blocks.
+constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
+// One tick() rechecks at most this many under-replicated blocks.
+constexpr size_t kRecheckKeys = 16384;
 constexpr int kUsualReplicasMax = 3;
-constexpr uint8_t kDrainFailuresMax = 6;  // of one block
+// A drain fails after this many failed copies of the same block.
+constexpr uint8_t kDrainFailuresMax = 6;
 
 void scan_soon(Member& member, bool repairs) {
   member.copies.scan_due = 0;
   member.copies.repair_due |= repairs;
 }
 
-// The drain looks at all of its blocks again. A copying pass that is under way does not cover them.
+// Makes a drain reconsider all of the node's blocks, even those that its current pass has covered.
 void drain_again(Member& member) {
   MemberCopies& copies = member.copies;
   copies.scan.began = copies.drain.covered_until = MemberCopies::Drain().covered_until;
@@ -61,13 +64,14 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
   MemberCopies& copies = member.copies;
   if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
   if (event == kRejoined && std::exchange(copies.scan, {}).pass != Pass::kNone)
-    scan_soon(member, true);  // It has forgotten its survey.
+    scan_soon(member, true);  // The node dropped its replica scan when it reconnected.
   if (event == kBack) on_destination(member);
   if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// After a finished drain nothing is repaired: that would copy again what the drain has given up.
+// Schedules replica scans after a node is lost. After a completed drain, `repairs` is false and the
+// scans only count, because a repair would copy the old blocks that the drain chose to skip.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -76,7 +80,9 @@ void CopyScheduler::on_loss(bool repairs) {
   }
 }
 
-// The short blocks are known, but for the member's own, and those of nodes that report no uses.
+// Schedules scans when `member` becomes able to receive copies. Only these nodes need one: the
+// member itself, nodes with under-replicated blocks, and nodes before wire version 4, which do not
+// report block accesses.
 void CopyScheduler::on_destination(Member& member) {
   for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
@@ -89,13 +95,14 @@ void CopyScheduler::on_destination(Member& member) {
   }
 }
 
-// A restart by itself repairs nothing: in a full cluster that would copy what was evicted for its age.
+// A warm restart alone triggers no repair, since in a full cluster the repair would recreate
+// replicas that were evicted for their age.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
   if (restart.away_for > 0) {
     if (std::exchange(copies.restarts, true)) return;
-    // With so few nodes left, the puts of the meantime may stay short of replicas.
+    // If few nodes remain, blocks that are put during the restart may end up under-replicated.
     const auto takes = [](const auto& row) { return row.second->is_destination(); };
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
@@ -180,7 +187,7 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
   return instructions;
 }
 
-// Records what the node reports of its drain, its finished orders and its blocks in use.
+// Records the drain state, finished copy orders and block accesses from a node's report.
 void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, Nanos now) {
   MemberCopies& copies = member.copies;
   const bool was_destination = member.is_destination();
@@ -221,7 +228,7 @@ wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDe
   instructions.orders = member.orders.unsent;
   std::erase_if(instructions.orders,
                 [](const auto& order) { return order.reason != CopyReason::kRequest; });
-  // Only the leader hears what has become of orders.
+  // Nodes report the results of orders only to the leader, so a standby stops tracking its own.
   if (member.orders.keys_in > 0) orders_.fail_all_to(member);
   member.copies.queue = {};
   return instructions;
@@ -234,7 +241,8 @@ wire::CopyInstructions CopyScheduler::take_instructions(Member& member) const {
   return instructions;
 }
 
-// A stop after an operator's drain is a new drain, which must not copy the same blocks again.
+// Records that a drain has started or ended. Stopping an already drained node starts a second
+// drain, which takes over `covered_until` so as not to copy the same blocks again.
 void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   MemberCopies& copies = member.copies;
   const bool is_first = !std::exchange(copies.known, true);
@@ -252,7 +260,8 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   orders_.fail_all_to(member);
 }
 
-// A block that was put has the same age on its other nodes, where a refresh would count as its reuse.
+// Forwards block accesses to the other replicas' nodes, and queues copies for missing replicas.
+// Puts are not forwarded: the other replicas are equally new, and would count the put as a reuse.
 void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                               std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
@@ -273,7 +282,7 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // It is bounded, but for what a survey adds: that is what is counted as short.
+  // The queue limit leaves extra room for the under-replicated blocks that a scan has queued.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -281,9 +290,10 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
   }
 }
 
-// ---- short blocks ------------------------------------------------------------------------------
+// ---- under-replicated blocks --------------------------------------------------------------------
 
-// Returns whether the member is to be the source of copies. A drain answers for its own blocks.
+// Counts the block if it is under-replicated, and returns whether `member` should be the source of
+// its copies. Blocks on a draining node are left to that node's drain.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
@@ -312,7 +322,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      scan_soon(**next, true);  // The old owner had it queued.
+      // The block was queued at its previous owner, so the new owner needs a scan to find it.
+      scan_soon(**next, true);
   }
 }
 
@@ -335,7 +346,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   const auto reaches = [&](const Member& other) {
     return source.state.route != wire::Route::kOwnHost || other.host == source.host;
   };
-  // After a failure it draws other destinations, in case a pair of nodes cannot connect.
+  // The failure count reseeds the choice of destinations, in case two nodes cannot connect.
   DestinationChooser chooser(members_.table(), queue.num_failures);
   const std::vector<UnderReplicatedBlock> some(
       queue.blocks.begin(),
@@ -346,7 +357,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     Replicas& replicas = all[i];
     if (!count_under_replicated(source, block, replicas)) continue;
     for (Member* const coming : orders_.destinations_of(block.key)) {
-      if (block.reason == CopyReason::kDrain) return;  // It must see what becomes of that copy.
+      // A drain waits for the result of a copy that is already in flight, since that copy may fail.
+      if (block.reason == CopyReason::kDrain) return;
       replicas.count += replicas.has(*coming) ? 0 : 1;
       replicas.holders.push_back(coming);
     }
@@ -395,7 +407,8 @@ void CopyScheduler::on_order_end(const CopyOrders::Flight& flight, const wire::O
 void CopyScheduler::take_hot(Member& member, const std::vector<wire::HotBlock>& hot) {
   if (hot.empty()) return;
   const std::vector<Replicas> all = replicas_of(hot, &wire::HotBlock::key);
-  std::unordered_map<uint64_t, Member*> by_host;  // the node with the most room for hot copies
+  // by_host maps each host to its node with the most room for replicas of hot blocks.
+  std::unordered_map<uint64_t, Member*> by_host;
   for (const auto& [number, other] : members_.table()) {
     if (!other->is_destination()) continue;
     Member*& best = by_host[other->host];

@@ -1,17 +1,21 @@
-// The master's plan for copies between nodes: repair, drains, hot blocks, and requests.
+// CopyScheduler decides which blocks to copy between nodes: for repair, for drains, for hot blocks,
+// and at a client's request.
 //
-// The index knows who holds a key, but only the nodes know a block's age and its wanted replicas. They
-// tell them in two ways: a block is *used* or put (node/use_log.h), or a node is *surveyed* after a
-// change of the members, and offers its blocks, youngest first. One rule then applies:
+// The index knows which nodes hold a key, but only the nodes know a block's age and replication
+// factor. They report both when a block is put or used (node/use_log.h), and in a *replica scan*
+// after a membership change. For example, block K is on nodes A and B, and B is lost:
+//   1. The leader asks A for a scan, and A *offers* its blocks, most recently used first.
+//   2. The index shows that K is under-replicated, so K is queued with A as its source.
+//   3. The scheduler picks node C, and sends the *order* in the reply to C's next report. If K is
+//      too old for any node to retain, no copy is ordered.
+//   4. C pulls K from A, and reports first the block and then the finished order.
 //
-//   a block has too few replicas → it is *short*, and queued at a holder → copied, or given up for its age
+// A block counts as under-replicated until it has all its replicas or is gone. Eviction alone
+// starts no copy. A drain counts its blocks, copies each once, and counts again; later rounds copy
+// only newer blocks. All state is soft: a new leader scans every node.
 //
-// A short block is counted until it has its replicas or is gone. Eviction alone starts no copy.
-// A drain counts, copies each block once, and counts again; further rounds take only newer blocks.
-// All of it is soft state: a new leader surveys all nodes.
-//
-// Threads: any; callers hold the members' lock. One call looks at a bounded number of blocks.
-//   No clock, socket or thread in here: `now` is an argument.
+// Callers must hold Members::lock(), and each call examines a bounded number of blocks. The class
+// has no clock, socket or thread: callers pass `now`.
 #pragma once
 
 #include "master/copy_orders.h"
@@ -21,7 +25,8 @@ namespace kvstore {
 
 class CopyScheduler {
  public:
-  // A block that is hot in all gets at most so many replicas, besides those near its readers.
+  // A block that is hot across the cluster is spread to at most this many nodes. Copies to the host
+  // of one frequent reader are exempt from the limit.
   static constexpr size_t kSpreadReplicasMax = 8;
 
   CopyScheduler(Index& index, const Members& members) : index_(index), members_(members) {}
@@ -29,19 +34,23 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // The blocks of a node that restarts with its pool count as replicas until it is back or overdue.
-  // The index hides them meanwhile, and this class ends them there. It comes before exchange() or
-  // observe(). `id` is the node's disk_id.
+  // Tracks a node's warm restart. Until the node returns or times out, its blocks are hidden in the
+  // index but still count as replicas; this class then removes them from the index. `id` is the
+  // node's disk_id. Call this before exchange() or observe().
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
   void give_up_restart(const Member& member);
   bool any_restarts() const { return !away_.empty(); }
 
-  // ---- reports. `settled`: the index knows what every node holds.
+  // ---- reports
+  // Handles a node's report at the leader, and returns the node's next instructions. `settled`
+  // means that the index has the blocks of every node.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
-  // A standby's part: it notes the node's state, and passes on uses and the copies that clients asked for.
+  // Handles a node's report at a standby master. A standby records the node's state, and forwards
+  // only block accesses and the copies that clients have requested.
   wire::CopyInstructions observe(Member& member, const wire::CopyDelta& delta);
-  void begin_term();  // It forgets what was under way, and surveys all nodes.
+  // Starts a term as leader: drops all work in progress, and schedules a scan of every node.
+  void begin_term();
 
   void replicate(std::span<const BlockKey> keys, const std::string& node, uint8_t replicas,
                  Nanos now, wire::Replicating* answer);
@@ -54,11 +63,12 @@ class CopyScheduler {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
-    bool needs_repair = false;  // Something else has happened, which its return must make good.
+    // needs_repair is set if a repair must run when the node returns, even with all its blocks.
+    bool needs_repair = false;
   };
   struct Replicas {
-    Nodes holders;     // DRAM comes first.
-    size_t count = 0;  // those that count as replicas, with the nodes that restart
+    Nodes holders;     // Nodes that have the block in DRAM come first.
+    size_t count = 0;  // The count includes restarting nodes, but not lost or draining ones.
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
   };
   struct Counted {
@@ -105,7 +115,7 @@ class CopyScheduler {
                      [this](const auto& flight, const auto& done) { on_order_end(flight, done); }};
   std::vector<Away> away_;
   std::map<std::array<uint8_t, kKeyBytes>, Counted> under_replicated_;
-  BlockKey rechecked_;  // The next tick goes on after this key.
+  BlockKey rechecked_;  // The next tick() resumes checking under-replicated blocks after this key.
   Nanos eviction_age_min_ = kNever;
   uint64_t next_scan_ = 1;
 };

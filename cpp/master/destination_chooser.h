@@ -1,4 +1,4 @@
-// Where the copies of copy_scheduler.h go. Threads: one, which holds the members' lock.
+// This file chooses the destination nodes for CopyScheduler. Callers must hold Members::lock().
 #pragma once
 
 #include <algorithm>
@@ -10,16 +10,16 @@ namespace kvstore {
 
 inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 
-// Chooses the destinations of consecutive blocks. A stretch of them goes to the same nodes, so that
-// chains stay together.
+// Chooses destinations for a sequence of blocks. Each chunk of consecutive blocks goes to the same
+// nodes, so that chains stay together.
 class DestinationChooser {
  public:
   using Nodes = std::vector<Member*>;
-  // With `once`, all blocks are one stretch.
+  // With `once`, the nodes are ranked once for all blocks instead of once per chunk.
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
-  // Returns null if no node would keep a block of this age.
+  // Returns the best destination, or null if no eligible node would retain a block of this age.
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
@@ -27,7 +27,7 @@ class DestinationChooser {
     ++keys_;
     bytes_ += bytes;
     if (age >= oldest_) return nullptr;
-    // Another host is better than one that has a replica, and free space than an eviction.
+    // Prefer a host that has no replica yet, and then a node that need not evict.
     Member* best = nullptr;
     std::pair<bool, bool> best_rank;
     for (Member* const peer : order_) {
@@ -43,7 +43,8 @@ class DestinationChooser {
         best = peer;
         best_rank = {beside, evicts};
       }
-      if (!beside && (!evicts || load.free_bytes == 0)) break;  // Those with room came first.
+      // Nodes with free space are ranked first, so no later node can be better.
+      if (!beside && (!evicts || load.free_bytes == 0)) break;
     }
     return best;
   }
@@ -51,7 +52,8 @@ class DestinationChooser {
  private:
   static constexpr size_t kChunkKeys = 256;
   static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
-  // Blocks take more than their bytes: slots are rounded up, and the reserve grows with them.
+  // Returns the bytes that a node can receive without evicting. An eighth of its free space is
+  // deducted, because slots are rounded up and the node's reserve grows with its blocks.
   static uint64_t room_of(const Member& peer) {
     const uint64_t room = peer.state.load.free_bytes / 8 * 7;
     return room - std::min(room, peer.orders.bytes_in);
@@ -77,7 +79,8 @@ class DestinationChooser {
   }
 
   const MemberTable& all_;
-  const uint64_t salt_;  // A later round draws others, in case a pair of nodes cannot connect.
+  // The salt makes a retry pick other nodes, in case two nodes cannot connect.
+  const uint64_t salt_;
   const bool once_;
   Nodes order_;
   Nanos oldest_ = 0;

@@ -5,9 +5,11 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kWorkPerExchange = 16384;  // on matches, and as much on victims
+// One exchange() spends this work budget on queued matches, and the same again on choosing victims.
+constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
-// A tenant gets a share of the plan from this part of its quota on, and keeps it down to the other.
+// The eviction plan treats a tenant as being at its quota once usage reaches the fraction kAtQuota,
+// and until usage falls below kBelowQuota.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
 void count_coming(MemberHints& node) {
@@ -20,7 +22,7 @@ void leave_plan(MemberHints& node) {
   count_coming(node);
 }
 
-// A verdict that finds no room is lost. The node then evicts that block by its age.
+// Queues an eviction hint. If the queue is full, the hint is lost and the block is evicted by age.
 void send(MemberHints& node, const BlockKey& key, bool retain) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
   node.unsent.push_back({key, retain});
@@ -31,7 +33,7 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
 
 }  // namespace
 
-// A leader before wire 4 reads `whole`.
+// Prompt::whole is filled in only because leaders before wire version 4 read it.
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   std::vector<wire::Prompt> prompts = prompts_.take_all();
   for (wire::Prompt& prompt : prompts)
@@ -39,7 +41,7 @@ std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   return prompts;
 }
 
-// ---- verdicts ----------------------------------------------------------------------------------
+// ---- eviction hints -----------------------------------------------------------------------------
 
 bool EvictionPlanner::holds(const BlockKey& key) {
   std::vector<BlockKey> shards(num_shards(key));
@@ -77,7 +79,8 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
   return tenants_.try_emplace(name, static_cast<Plan::Tenant>(tenants_.size() + 1)).first->second;
 }
 
-// A tenant replaces its own blocks once it is at its quota for the last tier.
+// Marks the tenants that have reached their quota in the lowest tier. The eviction plan makes room
+// for such a tenant's new blocks by evicting its own.
 void EvictionPlanner::follow_quotas() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {

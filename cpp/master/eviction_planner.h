@@ -1,11 +1,12 @@
-// The adaptive policy for a cluster. A node sees only parts of a prompt, so the leading master runs
-// the plan (policy/plan.h) over the matches, and sends the verdicts in its replies to the reports.
+// EvictionPlanner runs the adaptive eviction policy for a cluster. A node sees only parts of a
+// prompt, so the leading master computes the eviction plan (policy/plan.h) from the prefix matches,
+// and sends eviction hints in its replies to the nodes' reports.
 //
-// A node evicts unwanted blocks only when it needs their room, and placement sends puts to the
-// nodes that have some (eviction/planned_order.h).
+// A node evicts its evict-first blocks only when it needs the space, and placement sends puts to
+// nodes that have such blocks (eviction/planned_order.h).
 //
-// Threads: any. A match only queues its keys; the work is done in exchange(), a bounded piece at a
-//   time. No clock in here: `now` is an argument.
+// All methods are thread-safe. A match only queues its keys, and each exchange() does a bounded
+// amount of the work. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include "eviction/prompts.h"
@@ -21,15 +22,16 @@ class EvictionPlanner final : public Plan::Store {
 
   bool has_nodes() const { return has_nodes_.load(std::memory_order_relaxed); }
   void add(wire::Prompt prompt, Nanos now) { prompts_.add(std::move(prompt), now); }
-  std::vector<wire::Prompt> take_prompts();  // A standby passes them on to the leader.
+  // Removes and returns the queued prompts, which a standby master forwards to the leader.
+  std::vector<wire::Prompt> take_prompts();
 
-  // It takes every report, since the plan counts the blocks of all nodes. A master that does not
-  // lead drops its plan.
+  // Advances the eviction plan, and returns the hints for the reporting node. Call it for every
+  // report, because the plan tracks the blocks of all nodes. A standby master discards its plan.
   wire::EvictionPlan exchange(const MemberTable& members, const wire::Report& report,
                               std::span<const StripeDelta> deltas, bool leads, Nanos now);
 
  private:
-  // REQUIRES (all): mutex_ held.
+  // REQUIRES: mutex_ is held for all of the methods below.
   bool holds(const BlockKey& key) override;
   std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) override;
   void step(MemberHints& node, std::span<const StripeDelta> deltas, Nanos now);
@@ -42,9 +44,10 @@ class EvictionPlanner final : public Plan::Store {
   std::atomic<bool> has_nodes_{false};
   Prompts prompts_;
   std::mutex mutex_;
-  // Guarded by mutex_.
-  const MemberTable* members_ = nullptr;     // during exchange()
-  uint64_t dram_bytes_ = 0, ssd_bytes_ = 0;  // of the nodes that take plans
+  // mutex_ guards the fields below.
+  const MemberTable* members_ = nullptr;  // The pointer is valid only during exchange().
+  // These capacities are summed over the nodes that accept eviction hints.
+  uint64_t dram_bytes_ = 0, ssd_bytes_ = 0;
   Nanos upkeep_at_ = 0;
   std::map<std::string, Plan::Tenant> tenants_;
   std::unique_ptr<Plan> plan_;

@@ -1,5 +1,5 @@
-// What changes in the index, for somebody who keeps a copy of it.
-// Threads: any.
+// Follower queues index changes for one subscriber that mirrors the index, such as a router.
+// All methods are thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -16,7 +16,7 @@ class Follower {
  public:
   struct Change {
     NodeNumber node = 0;
-    bool gone = false;  // with all it had
+    bool gone = false;  // If set, the node has left, and all its blocks are gone.
     std::vector<BlockEvent> events;
   };
 
@@ -26,18 +26,19 @@ class Follower {
     num_events_ += change.events.size() + 1;
     lost_ = num_events_ > kEventsMax;
     if (lost_) {
-      changes_ = {};  // its memory, too
+      changes_ = {};
     } else {
       changes_.push_back(std::move(change));
     }
   }
-  // The changes so far no longer count, so the copy must begin anew.
+  // Discards the queued changes, which forces the subscriber to resync from a snapshot.
   void lose() {
     const std::lock_guard lock(mutex_);
     lost_ = true;
     changes_ = {};
   }
-  // In their order; none if some were lost. After that it gets the later ones.
+  // Returns the queued changes in order, or nullopt if some were lost and the subscriber must
+  // resync. Later changes are queued in either case.
   std::optional<std::vector<Change>> take() {
     const std::lock_guard lock(mutex_);
     num_events_ = 0;
@@ -48,10 +49,10 @@ class Follower {
  private:
   static constexpr size_t kEventsMax = size_t{1} << 20;
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::vector<Change> changes_;
   size_t num_events_ = 0;
-  bool lost_ = true;  // nothing is known yet
+  bool lost_ = true;  // A new subscriber must start with a snapshot.
 };
 
 }  // namespace kvstore

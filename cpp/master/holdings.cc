@@ -16,7 +16,8 @@ Holdings::Size ClusterHoldings::size() const {
   sum.blocks = index_.usage().blocks;
   for (const wire::NamespaceUse& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
-  Nanos latest = 0;  // All nodes follow one plan, and the latest report says how it does.
+  // All nodes follow the same eviction plan, so its state is taken from the most recent report.
+  Nanos latest = 0;
   const auto lock = members_.lock();
   for (const auto& [number, member] : members_.table()) {
     const wire::ClusterNode& node = member->node;
@@ -31,7 +32,8 @@ Holdings::Size ClusterHoldings::size() const {
     sum.follows_plan = member->follows_plan;
     sum.gain_ppm = member->gain_ppm;
   }
-  if (any_silent()) sum.used_bytes = 0;  // So the curve keeps the size that it has measured.
+  // While a node is silent, report zero usage, which makes Curve keep its last capacity estimate.
+  if (any_silent()) sum.used_bytes = 0;
   sum.policy = static_cast<PolicyKind>(std::ranges::max_element(by_policy) - by_policy.begin());
   return sum;
 }

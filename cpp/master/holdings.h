@@ -1,4 +1,5 @@
-// A cluster's blocks as the study of its demand sees them. Threads: any.
+// ClusterHoldings gives the hit statistics a read-only view of the cluster's blocks. Any thread may
+// call it, but not while holding Members::lock().
 #pragma once
 
 #include "hit_stats/holdings.h"
@@ -12,13 +13,15 @@ class ClusterHoldings final : public Holdings {
   ClusterHoldings(const Index& index, const Tenancy& tenancy, const Members& members)
       : index_(index), tenancy_(tenancy), members_(members) {}
 
-  Size size() const override;  // of the nodes that are not silent, with the policy of most bytes
+  // Returns the totals over all members, and the eviction policy that governs the most DRAM.
+  Size size() const override;
   bool holds(const BlockKey& key, uint64_t) const override;
   size_t count_on_disk(std::span<const BlockKey> keys, uint64_t) const override;
   bool holds_all_shards(const BlockKey& key, uint16_t ranks) const;
   bool is_away(const BlockKey& key) const override;
   bool any_silent() const { return members_.any_suspect(); }
-  bool are_silent(std::span<const NodeNumber> nodes) const;  // It is true of no nodes, too.
+  // Returns true if all of the nodes are silent or gone, or if the list is empty.
+  bool are_silent(std::span<const NodeNumber> nodes) const;
 
  private:
   const Index& index_;

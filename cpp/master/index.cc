@@ -10,16 +10,20 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kAbsent = UINT32_MAX;
-constexpr uint32_t kCapacityMin = 128;  // of a table: a young index does not grow all the time
-constexpr size_t kAhead = 12;           // keys between fetching a table, its entry, and using that
+// The minimum table capacity spares a new index frequent resizes.
+constexpr uint32_t kCapacityMin = 128;
+// Each stage of the prefetch pipeline (table, entry, use) runs this many keys ahead of the next.
+constexpr size_t kAhead = 12;
 
-constexpr uint32_t kSweepStep = 2048;  // entries under one lock
+// sweep() releases the table's mutex after this many entries.
+constexpr uint32_t kSweepStep = 2048;
 constexpr std::chrono::microseconds kSweepPause{20};
 
-// Four fifths full at most, and two thirds after growing: 61 to 74 bytes an entry.
+// A table is at most 4/5 full, and 2/3 full after a resize, so an entry costs 61 to 74 bytes.
 bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4; }
 
-// A key that a program has made itself may end in any bytes, and then stands alone.
+// Returns the shard encoded in the key's last bytes. An application-defined key may have no valid
+// shard there; it then gets {0, 0} and an index entry of its own.
 Shard shard_of(const BlockKey& key) {
   const Shard shard{rank_of(key), world_size_of(key)};
   return shard.rank < shard.world_size && shard.world_size <= kGroupedRanksMax ? shard
@@ -53,7 +57,7 @@ Index::~Index() {
   for (size_t i = 0; i < kIncarnationBlocksMax; ++i) delete[] incarnations_[i].load();
 }
 
-// ---- lives -------------------------------------------------------------------------------------
+// ---- incarnations -------------------------------------------------------------------------------
 
 Index::IncarnationState& Index::life(Incarnation incarnation) const {
   return incarnations_[incarnation / kIncarnationsInBlock].load(
@@ -126,7 +130,7 @@ uint32_t Index::place(Table& table, uint64_t hash, Entry entry) {
   return at;
 }
 
-// Makes the table anew, with room for half as many entries again.
+// Rehashes the table to a capacity of 1.5 times its number of entries.
 void Index::resize(Table& table) {
   const auto capacity =
       static_cast<uint32_t>(std::max<uint64_t>(kCapacityMin, uint64_t{table.num_entries} * 3 / 2));
@@ -145,7 +149,7 @@ void Index::resize(Table& table) {
   table.capacity.store(capacity, std::memory_order_relaxed);
 }
 
-// By backward shift: no tombstones.
+// Erases by shifting later entries backward, so the table needs no tombstones.
 void Index::erase(Table& table, uint32_t at) {
   const auto capacity = static_cast<uint32_t>(table.tags.size());
   const auto after = [&](uint32_t place) { return place + 1 == capacity ? 0 : place + 1; };
@@ -220,7 +224,7 @@ void Index::remove(Table& table, uint64_t hashed, const Event& event) {
   if (replicas.all().empty()) erase(table, at);
 }
 
-// ---- questions ---------------------------------------------------------------------------------
+// ---- lookups ------------------------------------------------------------------------------------
 
 void Index::prefetch_entry(uint64_t hashed) const {
   const Table& table = table_of(hashed);
@@ -242,8 +246,8 @@ void Index::prefetch_replicas(uint64_t hashed, const BlockKey& key) const {
   __builtin_prefetch(replicas + 7);
 }
 
-// Calls use(i, hash of key i) in order until it is false. Meanwhile it brings into the cache what
-// later keys need: their tables, their entries, and the replicas of those with many shards.
+// Calls use(i, hash of key i) for each key in order, until it returns false. Meanwhile it
+// prefetches the tables, entries and heap-allocated replica lists of later keys.
 template <class KeyOf, class Use>
 void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   std::array<uint64_t, 2 * kAhead> hashes;
@@ -261,7 +265,7 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns null if that incarnation has ended.
+// Returns the replica's incarnation, or null if it has ended or (unless `hidden_too`) is hidden.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = life(replica.life);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -269,7 +273,7 @@ const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool 
   return shown ? &of : nullptr;
 }
 
-// REQUIRES: the table's mutex held.
+// REQUIRES: the table's mutex is held.
 void Index::holders_in(const Entry& entry, Shard shard, bool hidden_too, Holders* found) const {
   for (const uint8_t on_disk : {uint8_t{0}, uint8_t{1}}) {
     for (const ShardReplica& replica : entry.replicas.all()) {
@@ -349,13 +353,13 @@ std::vector<Holders> Index::locate_with_hidden(std::span<const BlockKey> keys) c
   return all;
 }
 
-// REQUIRES: the table's mutex held.
+// REQUIRES: the table's mutex is held.
 uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
                           std::vector<NodeNumber>* holders) const {
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    std::optional<NodeNumber> last;  // that counts
+    std::optional<NodeNumber> last;  // Remembering the last accepted node avoids repeated searches.
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
       if (of == nullptr) continue;
@@ -403,9 +407,10 @@ std::vector<NodeRun> Index::match(std::span<const BlockKey> keys) const {
   return runs;
 }
 
-// ---- upkeep ------------------------------------------------------------------------------------
+// ---- maintenance --------------------------------------------------------------------------------
 
-// Returns whether the entry had any replica of the dead. Another entry may have its place then.
+// Removes an entry's stale replicas, and returns whether there were any. If so, the entry may have
+// been erased, and another one shifted into position `at`.
 bool Index::drop_dead(Table& table, uint32_t at) {
   Entry& entry = table.entries[at];
   const auto is_dead = [&](const ShardReplica& one) { return !live(one.life); };
@@ -425,7 +430,8 @@ bool Index::drop_dead(Table& table, uint32_t at) {
   return any;
 }
 
-// Entries move while the lock is released, so passes go on until one has found nothing.
+// Entries can move past the sweep while the lock is released, so passes repeat until one finds
+// nothing to remove.
 bool Index::sweep() {
   if (swept_ == 0 && !may_have_dead_.exchange(false)) return true;
   Table& table = tables_[swept_];
@@ -438,7 +444,8 @@ bool Index::sweep() {
     }
     if (steps % kSweepStep != 0) continue;
     lock.unlock();
-    std::this_thread::sleep_for(kSweepPause);  // Whoever waits for the lock needs time to wake.
+    // Sleeping gives threads that wait for the lock time to wake up and take it.
+    std::this_thread::sleep_for(kSweepPause);
     lock.lock();
   }
   if (table.tags.size() > std::max<uint64_t>(kCapacityMin, uint64_t{table.num_entries} * 3))

@@ -1,14 +1,18 @@
-// Who holds which block: key → replicas. The master's soft state, fed by the nodes' reports.
+// Index maps each block key to the nodes that hold a replica. It is soft state, which the master
+// rebuilds from the nodes' reports. All shards of a block share one entry, whatever their rank and
+// tensor-parallel size.
 //
-// The shards of a block are one entry, whatever their rank and tensor-parallel size.
-// A node reports stripe by stripe of its table. Each life of a stripe here is an *incarnation*:
-//   begin() → apply(), at first a snapshot, then events → end(), once a new one is complete.
-//   strike_off() ends all of a node's at once.
-// The entries of an ended incarnation are ignored, until an insertion reuses them or sweep() runs.
+// A node reports each stripe (partition) of its table separately. Every replica is tagged with an
+// *incarnation*, which identifies one sync of one stripe:
+//   1. begin() starts an incarnation.
+//   2. apply() adds a snapshot of the stripe, and later its changes.
+//   3. end() ends the incarnation once a newer one is complete. strike_off() ends all incarnations
+//      of a node.
+// The replicas of an ended incarnation are *dead*. Lookups ignore them until an insertion
+// overwrites them or sweep() removes them.
 //
-// Threads: any. The table is many small ones, each under a mutex of its own, so that growing costs
-//   little memory and nobody waits for long.
-// Owns: its memory only; it never touches a block.
+// Methods are thread-safe unless noted. The index is split into many small hash tables with one
+// mutex each, so that a resize needs little memory and blocks nobody for long. It holds no KV data.
 #pragma once
 
 #include <array>
@@ -27,15 +31,15 @@
 
 namespace kvstore {
 
-using NodeNumber = uint32_t;  // of a node in the master's map; never used again for another
+using NodeNumber = uint32_t;  // A master numbers its nodes, and never reuses a number.
 
-// How many leading blocks of a request one node holds.
+// A NodeRun gives the number of leading blocks of a request that one node holds.
 struct NodeRun {
   NodeNumber node = 0;
   uint32_t blocks = 0;
 };
 
-// The nodes of a block: first those that have it in memory, then `on_disk` others.
+// Holders lists the nodes that store a block. The last `on_disk` of them have it only on SSD.
 struct Holders {
   std::vector<NodeNumber> nodes;
   uint32_t on_disk = 0;
@@ -43,7 +47,8 @@ struct Holders {
 };
 
 struct IndexUsage {
-  uint64_t keys = 0;  // Each shard counts, also one of the dead that is not swept yet.
+  // Each shard counts as a key, including stale ones that sweep() has not removed yet.
+  uint64_t keys = 0;
   uint64_t blocks = 0;
   uint64_t bytes = 0;
 };
@@ -52,7 +57,7 @@ class Index {
  public:
   using Incarnation = uint32_t;
 
-  // `on_lost` is called, under a lock, for each key that only the dead had when it is forgotten.
+  // sweep() calls this, with a table's mutex held, when it removes the last replica of a key.
   using OnLost = std::function<void(const BlockKey&)>;
   explicit Index(uint64_t seed, OnLost on_lost = {});
   ~Index();
@@ -60,60 +65,66 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  Incarnation begin(NodeNumber node);  // kNone: there have been too many
+  // Starts a new incarnation for a stripe of the node. Returns kNone if the ids are exhausted.
+  Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
-  void hide(
-      NodeNumber node);  // Until it is struck off, only locate_with_hidden() shows its entries.
+  // Hides a restarting node's replicas from all lookups except locate_with_hidden().
+  void hide(NodeNumber node);
   struct Event {
     BlockEvent block;
     Incarnation incarnation = kNone;
   };
-  // In the order in which they happened. Those of a dead incarnation change nothing.
+  // Applies events, which must be in chronological order. Events of ended incarnations are ignored.
   void apply(std::span<const Event> events);
 
-  // The nodes of each key, in order, up to the first that nobody holds (`run`) or for all.
+  // Returns the holders of each key, in order. With `run`, it stops at the first missing key.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
   std::vector<Holders> locate_with_hidden(std::span<const BlockKey> keys) const;
-  // Calls visit(nodes) for each key in order, until that returns false.
+  // Calls `visit` with the holders of each key, in order, until `visit` returns false.
   void for_holders(std::span<const BlockKey> keys,
                    const std::function<bool(const Holders&)>& visit) const;
-  // Sets for each key the first of the sizes of which all shards are on nodes other than `without`,
-  // and adds those nodes to `holders`. With `run` it stops at the first key that has none.
   struct WritersWanted {
-    std::span<const uint16_t> sizes;  // REQUIRES: none is above kGroupedRanksMax.
+    std::span<const uint16_t> sizes;  // REQUIRES: no size exceeds kGroupedRanksMax.
     std::span<const NodeNumber> without;
     bool run = false;
   };
+  // Sets writers[i] to the first tensor-parallel size in `wanted.sizes` for which all shards of
+  // keys[i] are stored, or to 0, and adds their nodes to `holders`. Nodes in `wanted.without` are
+  // ignored. With `wanted.run`, it stops at the first 0.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
-  bool is_lost(const BlockKey& key) const;  // Only the dead had it, and it is not forgotten yet.
-  // For every node that holds the first key, how far it goes; the longest first.
+  // Returns true if the key is still indexed, but all its replicas are stale or hidden.
+  bool is_lost(const BlockKey& key) const;
+  // Returns the length of the prefix on each node that holds the first key, longest first.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
 
-  // All of one table, for who goes through all kTables of them.
+  // To enumerate the index, call list() for each table number below kTables.
   static constexpr size_t kTables = 1024;
   std::vector<std::pair<BlockKey, Holders>> list(size_t table) const;
 
-  // Drops the entries of dead nodes from the next table, a few at a time. Returns true after the last
-  // table, and at once if nothing has died. Threads: one at a time.
+  // Removes the stale replicas from the next table. Returns true after the last table, or at once
+  // if nothing is stale. Only one thread may call this at a time.
   bool sweep();
   IndexUsage usage() const;
 
  private:
   struct Entry {
-    BlockKey key;  // If it is a shard's, it ends as that of the only rank.
+    // A shard's key is normalised to rank 0 of 1, so that all shards share the entry.
+    BlockKey key;
     ShardList replicas;
   };
   static_assert(sizeof(Entry) == 48);
   struct alignas(64) Table {
     mutable std::mutex mutex;
-    // To prefetch by, without the lock; what stands there may be gone.
+    // These three fields are read without the lock. They may be stale, so use them only to
+    // prefetch.
     std::atomic<const uint8_t*> tags_at{nullptr};
     std::atomic<const Entry*> entries_at{nullptr};
     std::atomic<uint32_t> capacity{0};
-    // Guarded by mutex. Open addressing; the tags say in a line or two whether a key is there.
-    std::vector<uint8_t> tags;  // zero: free
+    // `mutex` guards the fields below. The table uses open addressing, with one-byte hash tags so
+    // that a probe usually reads only one or two cache lines.
+    std::vector<uint8_t> tags;  // A zero tag marks a free position.
     std::vector<Entry> entries;
     uint32_t num_entries = 0;
     uint64_t num_shards = 0, heap_bytes = 0;
@@ -126,7 +137,7 @@ class Index {
   static constexpr size_t kIncarnationBlocksMax = 65536;
   static_assert(kIncarnationsInBlock * kIncarnationBlocksMax < kNone / 2);
 
-  uint64_t hash(const BlockKey& key) const;  // of its entry's key
+  uint64_t hash(const BlockKey& key) const;  // All shards of a block have the same hash.
   Table& table_of(uint64_t hash) const { return tables_[hash >> 54]; }
   static uint32_t home(uint64_t hash, uint32_t capacity);
   static uint8_t tag_of(uint64_t hash) { return static_cast<uint8_t>(hash) | 1U; }
@@ -152,12 +163,13 @@ class Index {
   const uint64_t seed_;
   const OnLost on_lost_;
   const std::unique_ptr<Table[]> tables_;
-  std::atomic<bool> may_have_dead_{false};  // that the running pass of sweeps has not seen
+  // The flag is set when sweep() needs another pass over all tables.
+  std::atomic<bool> may_have_dead_{false};
   size_t swept_ = 0;
-  std::mutex incarnations_mutex_;  // guards the next two
+  std::mutex incarnations_mutex_;  // This mutex guards the next two fields.
   Incarnation num_incarnations_ = 0;
   std::unordered_map<NodeNumber, std::vector<Incarnation>> incarnations_of_;
-  // Blocks never move, so that they are read without a lock.
+  // Incarnation states are allocated in arrays that never move, so readers need no lock.
   const std::unique_ptr<std::atomic<IncarnationState*>[]> incarnations_;
 };
 

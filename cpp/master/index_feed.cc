@@ -31,7 +31,7 @@ IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta>
   return Applied::kYes;
 }
 
-// The stripe is resynchronised, so what was known of it before has gone.
+// Finishes a stripe's resync: the new snapshot replaces the stripe's earlier index entries.
 void IndexFeed::complete(MemberStripes& member, uint32_t number) {
   MemberStripes::Stripe& stripe = member.stripes[number];
   if (!stripe.filling) return;

@@ -1,5 +1,10 @@
-// Puts the members' reports into the index, stripe by stripe, and passes the changes on to those
-// who keep a copy of it (follower.h). Threads: any.
+// IndexFeed applies the nodes' reports to the index, and forwards the changes to subscribers
+// (follower.h). All methods are thread-safe.
+//
+// A stripe (partition) of a node's table is resynced without a gap in lookups:
+//   1. A delta with `begins` starts a new incarnation (index.h) beside the current one.
+//   2. Further deltas fill the new incarnation, while lookups see both.
+//   3. A delta with `ends` ends the old incarnation.
 #pragma once
 
 #include "master/follower.h"
@@ -7,7 +12,8 @@
 
 namespace kvstore {
 
-// A change of one stripe: events in their order, or a piece of all that it holds.
+// A StripeDelta carries either ordered changes to one stripe of a node's table, or a piece of that
+// stripe's snapshot.
 struct StripeDelta {
   uint32_t stripe = 0;
   bool begins = false;
@@ -20,20 +26,22 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // It takes all stripes of a message at once, so that the index prefetches for the later keys.
-  // `join` counts the member's joins, up to that of the connection by which the deltas have come.
-  // REQUIRES: each `stripe` < kStripes, and none begins twice.
+  // Applies all deltas of a report in one batch, so that the index can prefetch. `join` is the
+  // sequence number of the connection's join; deltas from a superseded connection are refused.
+  // REQUIRES: each `stripe` is below kStripes, and no stripe begins twice.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
-  void hide(Member& member);  // It restarts; copy_scheduler.h ends its blocks in the index.
-  void end(Member& member);   // Its blocks leave the index.
-  std::shared_ptr<Follower> follow();  // It gets all later changes, as long as somebody keeps it.
+  // Hides a restarting member's blocks. CopyScheduler removes them from the index later.
+  void hide(Member& member);
+  void end(Member& member);  // Removes the member's blocks from the index.
+  // Subscribes to all later index changes. Dropping the result ends the subscription.
+  std::shared_ptr<Follower> follow();
 
  private:
-  void complete(MemberStripes& member, uint32_t stripe);  // REQUIRES: its mutex is held.
+  void complete(MemberStripes& member, uint32_t stripe);  // REQUIRES: member.mutex is held.
   void for_followers(const std::function<void(Follower&)>& visit);
 
   Index& index_;
-  std::mutex mutex_;  // It guards the followers, and is innermost.
+  std::mutex mutex_;  // This mutex guards followers_, and is taken after a member's stripe mutex.
   std::vector<std::weak_ptr<Follower>> followers_;
 };
 

@@ -1,6 +1,6 @@
-// Whether a master leads, and how far it may trust what it knows. One without stored state leads for
-// ever, in term 0.
-// Threads: any. No clock in here: `now` is an argument.
+// Leadership tracks whether this master is the leader, and whether its view of the cluster is up to
+// date. A master without a state file or etcd always leads, in term 0.
+// All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <atomic>
@@ -17,14 +17,15 @@ class Leadership {
   struct State {
     uint64_t term = 0;
     bool leads = true;
-    bool knows_versions = true;  // Otherwise it may have missed a clear.
+    bool knows_versions = true;  // If false, this master may have missed a namespace clear.
   };
   State state(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
-  // Both end by the clock, so a process that was frozen wakes without them. It returns true if this
-  // master begins to lead.
+  // Updates the state, and returns true if this master has just become the leader. The state
+  // expires at the given deadlines, so a process that was frozen does not wake up believing that it
+  // leads.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);
@@ -34,18 +35,20 @@ class Leadership {
     has_state_.store(true);
     return begins;
   }
-  bool has_state() const { return has_state_.load(); }  // in a file or in etcd
+  // Returns true if the master stores its state in a file or in etcd.
+  bool has_state() const { return has_state_.load(); }
 
-  // Once this is called, a gap between two calls unsettles the master, which has missed reports.
+  // Records that the process is running. After a long gap between two calls the master has missed
+  // reports, so settled() is false until the nodes have had time to rejoin.
   void note_awake(Nanos now) {
     if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
     awake_until_.store(later(now, timing.master.master_asleep));
   }
-  // Another master reaches more of the nodes, so clients should go there.
+  // A master is *behind* if another master reaches more nodes. Its clients should then switch.
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
-  // All nodes have had the time to join it.
+  // Returns true if all nodes have had time to join, and this master is neither stalled nor behind.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();
   }
@@ -54,7 +57,7 @@ class Leadership {
   std::atomic<Nanos> settles_at_, awake_until_{kNever};
   std::atomic<bool> has_state_{false}, behind_{false};
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   uint64_t term_ = 0;
   Nanos leads_until_ = kNever, knows_versions_until_ = kNever;
 };

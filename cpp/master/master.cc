@@ -21,8 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  if (event == kSuspect)
-    member.state.under_replicated_blocks = 0;  // Others answer for its blocks now.
+  // The under-replicated blocks of a silent node are counted at their other holders instead.
+  if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
     feed_.end(member);
@@ -36,7 +36,8 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
   const auto lock = members_.lock();
   Joined joined;
   Member* const member = registry.join(join, now, &joined.reply);
-  if (member == nullptr) {  // A node before wire 5 cannot be told why, and so gets no answer.
+  // A refusal cannot be encoded before wire version 5, so an older node gets no reply.
+  if (member == nullptr) {
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
   }
@@ -63,7 +64,8 @@ void Master::forget(NodeNumber number) {
   registry.forget(*member);
 }
 
-// A standby may be the one that is cut off, so it leaves the recorded members to the leader.
+// Only the leader expires members that have a stored record, because a standby that hears nothing
+// from a node may itself be cut off.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   std::vector<wire::ClusterNode> struck_off;
   auto lock = members_.lock();
@@ -77,7 +79,7 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   }
   registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
-  // A node of wire 1, or one that uses gRPC, does not say which namespaces have blocks.
+  // Idle namespaces expire only if all nodes report usage. gRPC and wire version 1 nodes do not.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
@@ -134,7 +136,8 @@ void Master::note_complaints(wire::Complaints said, Nanos now) {
   complaints.add(said, now);
 }
 
-// Without stored members, those that run need their time to join.
+// If no stored membership was found, the node list is incomplete until running nodes have had time
+// to join.
 void Master::describe_membership(const std::string& digest, wire::Located* located,
                                  Nanos now) const {
   const auto lock = members_.lock();
@@ -144,7 +147,8 @@ void Master::describe_membership(const std::string& digest, wire::Located* locat
   located->complete_in = !member_records.is_known()   ? timing.master.settling
                          : member_records.was_found() ? 0
                                                       : leadership.settles_in(now);
-  if (located->map_version >> 1 != map_version(now) >> 1)  // The members have changed meanwhile.
+  // If the membership changed while this reply was being built, make the client ask again.
+  if (located->map_version >> 1 != map_version(now) >> 1)
     located->complete_in = std::max<Nanos>(located->complete_in, 1);
   const auto is_quiet = [](const auto& row) {
     const Member& member = *row.second;
@@ -192,7 +196,9 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  const Leadership::State state = leadership.state(now);  // before the versions it vouches for
+  // Read the leadership state first. If it says that this master knows all namespace versions, the
+  // versions read below are then up to date.
+  const Leadership::State state = leadership.state(now);
   reply.term = state.term;
   reply.leads = state.leads;
   reply.knows_versions = state.knows_versions;
@@ -209,7 +215,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.namespaces = namespaces.changed_since(&reply.updates_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
-  // Only the leader counts them. The node passes its count on to the others.
+  // Only the leader counts under-replicated blocks. The node relays the count to the standbys.
   if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
   if (report.leaves) {
     registry.leave(*member);
@@ -247,7 +253,7 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
     members_.note_change();
 }
 
-// They are noted before the index forgets the keys, so that no miss is without its cause.
+// Call this before the index drops the evicted keys, so that every miss finds its cause.
 void Master::note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
                                    uint16_t version, Nanos now) {
   for (const EvictionRecord& eviction_record : report.eviction_records)
@@ -259,8 +265,8 @@ void Master::note_eviction_records(const wire::Report& report, std::span<const S
   }
 }
 
-// The nodes carry revocations, match counts and prompts between masters. Revocations go both ways,
-// so that a master whose state is lost learns them again.
+// Exchanges token revocations, match counts and prompts with other masters, using the reporting
+// node as a relay. Revocations flow both ways, so a master that lost its state learns them again.
 void Master::relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now) {
   revocations->merge(report.revocations);
   if (revocations->known()) {
@@ -268,12 +274,13 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     reply->revocations = revocations->all_if_changed(&reply->revocations_seen);
   }
   for (const wire::MasterMatches& matches : report.matches) {
-    // Its own come back if the node reaches it by another address now.
+    // This master's own counts can come back if the node has reconnected by another address.
     if (matches.master == name_) continue;
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // The plan is of use only if it knows a prompt while that is being put, so prompts do not wait.
+  // Prompts are relayed with every report, because the eviction plan must learn of a prompt while
+  // its blocks are still being put.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

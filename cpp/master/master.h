@@ -1,17 +1,18 @@
-// A master: its parts, wired together. This is the folder's entry point.
-//   members.h           the one table of members; member.h has a row
-//   member_records.h            the members as they are stored; member_registry.h keeps both in step
+// Master wires together the parts of a cluster's master. Start reading this folder here.
+//   members.h           the table of member nodes; member.h defines a row
+//   member_records.h    the stored membership; member_registry.h syncs it with the table
 //   index.h             which members hold a key; index_feed.h fills it from their reports
-//   copy_scheduler.h      repair, drains and other copies between nodes
-//   eviction_planner.h  the adaptive policy for a cluster
-//   tenancy.h           what tenants use, and their quotas
+//   copy_scheduler.h    repair, drains and other copies between nodes
+//   eviction_planner.h  the adaptive eviction policy for a cluster
+//   tenancy.h           the tenants' usage and quotas
 //   namespaces.h        the namespaces' versions
-//   complaints.h        what clients say about nodes
+//   complaints.h        the problems that clients report about nodes
 //   leadership.h        whether this master leads
-//   service.h           the wire's messages as calls of this class
+//   service.h           the mapping from wire messages to calls of this class
 // Python (kvstore/master/) adds gRPC, etcd, the status page and the flags.
 //
-// Threads: any. It has no socket, and only the curve of hit ratios has a thread. `now` is an argument.
+// Any thread may call a Master. It owns no socket, and its only thread computes the hit-ratio
+// curve. Callers pass the time as `now`.
 #pragma once
 
 #include "hit_stats/hit_stats.h"
@@ -31,15 +32,17 @@
 
 namespace kvstore {
 
-// A copy of what the table has of one member.
+// MemberStatus is a snapshot of one member, which can be used without the members' lock.
 struct MemberStatus {
   wire::ClusterNode node;
   wire::NodeState state;
   Nanos reported_at = 0;
-  bool slow = false;  // as the clients of any master find it
+  bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  bool absent = false, can_be_owed = false;  // These are as in Enrolment.
+  // Removals skip an `absent` member. `can_be_owed` means that the master can store the removals
+  // that the member misses, and deliver them when it returns.
+  bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
 };
@@ -52,49 +55,54 @@ class Master {
   // ---- members
   struct Joined {
     wire::Joined reply;
-    uint64_t join = 0;  // It names this join among the member's.
+    uint64_t join = 0;  // This sequence number distinguishes the joins of one member.
   };
-  // Returns nothing if it must be asked again later. The member counts as running while `connection` lives.
+  // Handles a node's request to join. Returns nullopt if the caller must retry later. The member
+  // counts as running only while `connection` is alive.
   std::optional<Joined> join(const wire::Join& join, Nanos now,
                              std::weak_ptr<const void> connection = {});
-  void set_paths(std::vector<std::string> paths);  // as in wire::Joined
-  void forget(NodeNumber number);                  // with all that it has reported
-  // It notices silence and sweeps the index, and returns the members that it has struck off.
+  // Sets this master's addresses, which joining nodes receive for failover.
+  void set_paths(std::vector<std::string> paths);
+  void forget(NodeNumber number);  // Removes a member and all blocks that it has reported.
+  // Detects silent members and sweeps the index. Returns the members that have expired.
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;
   uint64_t member_changes() const { return members_.changes(); }
-  // It is another after each change that clients should learn of, and odd while settled().
+  // Returns a version that changes whenever clients should refetch the node list. Its lowest bit is
+  // settled().
   uint64_t map_version(Nanos now) const;
-  // It knows what every node holds: all have had the time to join, and have reported everything.
+  // Returns true if the index is complete: all nodes have had time to join, and have reported all
+  // their blocks.
   bool settled(Nanos now) const { return leadership.settled(now) && has_all_reports(); }
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  void describe_membership(const std::string& digest, wire::Located* located,
-                           Nanos now) const;  // for a removal or an upsert
-  // Where a client on this host would put a chain with this first new key.
+  // Adds the membership details that a client needs for a removal or an upsert.
+  void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
+  // Returns the nodes on which a client on `host` would put a chain whose first new key is `key`.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
 
   // ---- reports
   wire::Reported on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
                            uint16_t version, uint64_t join, Nanos now);
-  // A node that uses gRPC reports by these two.
+  // A node that uses gRPC reports through on_counts() and on_stripes() instead of on_report().
   bool on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
   IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
 
   // ---- the rest
-  // A client's namespace does not end while it keeps the result.
+  // Registers a client's namespace, which does not expire while the returned handle is held.
   Tenancy::Handle open_namespace(const std::string& digest, const std::string& record);
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Of all masters, unless `own`. With a tenant it may leave out the others'.
+  // Returns the hit statistics of all masters, or with `own` only of this one. `tenant` filters
+  // only this master's share, so the result may still include other tenants.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;
 
-  // The parts that have a lock of their own.
+  // The components below do their own locking.
   Index index;
   MemberRegistry registry{members_};
   Leadership leadership;
@@ -110,16 +118,17 @@ class Master {
   const std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
 
  private:
-  // REQUIRES (both): the members' lock is held.
+  // REQUIRES: Members::lock() is held for on_event() and update().
   void on_event(Member& member, Members::Event event);
   void update(Member& member, const wire::Report& report, uint16_t version, Nanos now);
   void note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
                              uint16_t version, Nanos now);
   void relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now);
 
-  const uint64_t name_ = random_id().high | 1;  // among masters; it is another after each start
+  // This random id distinguishes the process from other masters, and from its own earlier runs.
+  const uint64_t name_ = random_id().high | 1;
   Members members_;
-  std::vector<std::string> paths_;  // The members' lock guards it.
+  std::vector<std::string> paths_;  // Members::lock() guards this field.
   IndexFeed feed_{index};
   CopyScheduler copies_{index, members_};
 };

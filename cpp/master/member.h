@@ -1,5 +1,5 @@
-// One row of the master's table of members (members.h): one process of a node. Each part of the
-// master keeps what it knows of that process here.
+// A Member is one row of the master's member table (members.h), and represents one node process.
+// Each component of the master keeps its per-node state in a struct here.
 #pragma once
 
 #include <atomic>
@@ -16,117 +16,136 @@
 
 namespace kvstore {
 
-// Of IndexFeed.
+// MemberStripes is IndexFeed's state for one member.
 struct MemberStripes {
   struct Stripe {
     std::optional<Index::Incarnation> current;
-    std::optional<Index::Incarnation> filling;  // It is resynchronised beside the current one.
+    // During a resync, `filling` receives the new snapshot while `current` still serves lookups.
+    std::optional<Index::Incarnation> filling;
   };
-  std::mutex mutex;  // It guards the next three, and is taken inside that of the members.
+  // This mutex guards the next three fields. It comes after Members::lock() in the lock order.
+  std::mutex mutex;
   std::vector<Stripe> stripes{kStripes};
   size_t num_complete = 0;
   bool ended = false;
   std::atomic<bool> all_complete{false};
-  std::atomic<uint64_t> joins{0};  // Only the last one's connection may report.
+  // Joins are counted so that only the connection of the latest join may report.
+  std::atomic<uint64_t> joins{0};
 };
 
-// A block that lacks replicas.
 struct UnderReplicatedBlock {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos used_at = 0;
-  uint8_t replicas = 0;  // wanted; zero if a failed copy is not tried again
+  // `replicas` is the target count. Zero means that a failed copy is not retried.
+  uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
 };
 
-// Of CopyOrders.
+// MemberOrders is the state that CopyOrders keeps for one member.
 struct MemberOrders {
   std::vector<wire::Order> unsent;
-  uint64_t keys_in = 0, bytes_in = 0, keys_out = 0, bytes_out = 0;  // in orders that are not done
+  // These totals cover the unfinished copy orders to (in) and from (out) this member.
+  uint64_t keys_in = 0, bytes_in = 0, keys_out = 0, bytes_out = 0;
 };
 
-// Of CopyScheduler.
+// MemberCopies is CopyScheduler's state for one member.
 struct MemberCopies {
-  bool known = false;  // It has reported in wire 2 or later.
+  bool known = false;  // `known` is set by the node's first report in wire version 2 or later.
   bool restarts = false, restoring = false;
-  bool resumes = false;  // It follows a process that has announced its restart.
+  bool resumes = false;  // `resumes` is set if the previous process announced a warm restart.
   uint64_t hot_room_bytes = 0;
-  std::vector<wire::UsedBlock> used_elsewhere;  // not sent yet
+  // These accesses to replicas on other nodes are sent with the next reply to this node.
+  std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
   struct ReplicaScan {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
-    wire::DryRun count{};  // A drain's `young` are the short blocks that it has yet to copy.
+    // In a drain, count.young is the number of under-replicated blocks that remain to be copied.
+    wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
-  bool repair_due = false;  // Otherwise that survey only counts.
-  wire::DryRun dry_run;     // the last one's result
+  bool repair_due = false;  // If false, the next replica scan only counts, and copies nothing.
+  wire::DryRun dry_run;     // dry_run holds the result of the drain's latest dry run.
 
-  // The blocks to copy from this node.
+  // The queue holds the blocks that wait to be copied from this node.
   struct Queue {
     std::deque<UnderReplicatedBlock> blocks, failed;
     Nanos retry_at = kNever, backoff = 0;
     uint64_t num_failures = 0;
   } queue;
-  uint64_t num_under_replicated = 0;  // of the short blocks, those that it answers for
+  // Each under-replicated block is counted at exactly one of the members that hold it.
+  uint64_t num_under_replicated = 0;
 
   struct Drain {
-    uint32_t number = 0;  // It is zero unless the node drains.
+    uint32_t number = 0;  // The number is zero unless the node is draining.
     bool is_whole = false, since_join = false;
-    // Each block that was last used before this has been copied or given up.
+    // The drain has already copied or skipped every block that was last used before this time.
     Nanos covered_until = std::numeric_limits<Nanos>::min();
     unsigned rounds = 0;
-    bool copied = false, failed = false;  // in this round
+    bool copied = false, failed = false;  // These flags describe the drain's current round.
     wire::DrainProgress progress{};
   } drain;
 };
 
-// Of Enrolment.
+// MemberRecord is MemberRegistry's state for one member.
 struct MemberRecord {
-  std::vector<uint64_t> storage;               // as in wire::Join
-  std::map<uint64_t, DiskPosition> positions;  // of its disks, as last reported
-  std::optional<wire::Join> unchecked;         // It has joined so before the roster was read.
-  std::weak_ptr<const void> connection;        // It expires when that of the last join ends.
+  std::vector<uint64_t> storage;  // These ids identify the node's disks and its preserved pool.
+  // The map gives the last reported journal position of each disk, by disk id.
+  std::map<uint64_t, DiskPosition> positions;
+  // A join that was accepted before the stored membership could be read waits here to be checked.
+  std::optional<wire::Join> unchecked;
+  // The pointer expires when the connection of the member's latest join closes.
+  std::weak_ptr<const void> connection;
   uint64_t changes_seen = 0;
   bool has_changed = false, is_stored = false;
-  bool is_absent = false;          // Clients are not told of it. If it returns, it gets a new row.
-  std::set<uint64_t> missed_sent;  // on this connection, and not applied yet
+  // An absent member is left out of the clients' node list, and gets a new row if it returns.
+  bool is_absent = false;
+  // These missed removals were sent on the current connection, and are not acknowledged yet.
+  std::set<uint64_t> missed_sent;
 };
 
-// Of Tenancy.
+// MemberUses is Tenancy's state for one member.
 struct MemberUses {
-  bool counted = false;  // It is in the cluster's sums, which a suspect is not.
+  // A member's usage counts towards the cluster's totals only while the member keeps reporting.
+  bool counted = false;
   std::map<std::string, wire::NamespaceUse> by_namespace;
 };
 
-// Of EvictionPlanner, whose mutex guards it.
+// MemberHints is EvictionPlanner's state for one member. The planner's mutex guards it.
 struct MemberHints {
-  uint64_t capacity_bytes = 0;  // It is zero unless the node takes plans, and has reported lately.
-  uint64_t block_bytes = 0;     // the mean
+  // The capacity is zero unless the node accepts eviction hints and has reported recently.
+  uint64_t capacity_bytes = 0;
+  uint64_t block_bytes = 0;  // block_bytes is the mean size of the node's blocks.
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  uint64_t num_unsent = 0, num_sent = 0;  // of the victims since its last report
-  // What those victims will free. It may be read without the mutex.
+  // num_unsent counts the queued evict-first hints, and num_sent those in the latest reply.
+  uint64_t num_unsent = 0, num_sent = 0;
+  // coming_bytes estimates the space that the pending evict-first hints will free. It may be read
+  // without the mutex.
   std::atomic<uint64_t> coming_bytes{0};
 };
 
-// The members' mutex guards all but `stripes` and `verdicts`.
+// Members::lock() guards all fields except `stripes` and `hints`.
 struct Member {
-  wire::ClusterNode node;  // Its number is constant. Its version is zero if it uses gRPC.
-  uint64_t host = 0;       // the host_id()
-  wire::NodeState state;   // Its load is unknown before its first report, and in wire 1.
+  wire::ClusterNode node;  // node.number never changes. node.version is zero for a gRPC node.
+  uint64_t host = 0;       // `host` caches host_id(node.host).
+  // state.load is unknown before the first report, and for nodes of wire version 1.
+  wire::NodeState state;
   Nanos reported_at = 0;
-  bool lost = false;  // It has been silent for so long that its replicas are restored.
+  // A lost member has been silent for so long that its blocks are re-replicated.
+  bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
-  std::optional<uint64_t> revocations_seen;  // A node before wire 3 takes none.
+  // The value is empty for nodes before wire version 3, which do not support token revocation.
+  std::optional<uint64_t> revocations_seen;
   PolicyKind policy = PolicyKind::kLru;
   bool follows_plan = false;
   int64_t gain_ppm = 0;
-  std::string release;  // It is empty before wire 5.
+  std::string release;  // Nodes before wire version 5 do not report their release.
   uint32_t disks_full = 0;
 
   MemberStripes stripes;

@@ -8,12 +8,14 @@
 namespace kvstore {
 namespace {
 
-// A later format takes other prefixes, which this one ignores.
+// Keys with unknown prefixes are ignored, so a future format can add its own.
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-constexpr size_t kDeferralKeysMin = 64;  // One weighs at least so much, which bounds their number.
-constexpr size_t kDeferralKeysMax = 4096;  // Larger ones are not merged, since etcd bounds a value.
+// Each deferred removal counts as at least this many keys, which bounds the number of entries.
+constexpr size_t kDeferralKeysMin = 64;
+// Deferred removals with this many keys are not merged further, because etcd limits a value's size.
+constexpr size_t kDeferralKeysMax = 4096;
 
 size_t weight_of(const wire::Missed& missed) {
   return missed.all ? 0 : std::max(kDeferralKeysMin, missed.keys.size());
@@ -193,8 +195,8 @@ bool MemberRecords::defer_all(uint64_t epoch, const std::string& digest, uint64_
   return !unstored_.contains(key_of(kDeferralPrefix, name));
 }
 
-// Four deferrals of about one size become one, as in an LSM tree. So the masters read few entries,
-// and write each key only a few times.
+// Adds a deferred removal, merging every four entries of similar size into one, as in an LSM tree.
+// Masters then read few entries, and rewrite each key only a few times.
 void MemberRecords::merge(Deferral deferral) {
   const auto kind_of = [](const Deferral& of) {
     return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
@@ -229,7 +231,7 @@ void MemberRecords::make_room() {
     return owed.second <= (is_struck_off ? kStruckOffKeysMax : kMissedKeysMax);
   };
   while (true) {
-    std::map<uint64_t, size_t> keys, namespaces;  // by member
+    std::map<uint64_t, size_t> keys, namespaces;  // Both maps are keyed by the member's epoch.
     size_t num_namespaces = 0;
     for (const auto& [name, deferral] : deferrals_) {
       const bool is_whole = deferral.missed.all && deferral.missed.digest.size() == kKeyBytes;
@@ -251,7 +253,9 @@ void MemberRecords::make_room() {
   }
 }
 
-// The tenant that takes the most of the first member's room pays, with its largest namespace.
+// Shrinks the deferred removals of `members` by replacing one namespace's keys with a drop of the
+// whole namespace. It picks the tenant with the most keys deferred for the first member, and then
+// that tenant's largest namespace.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -301,8 +305,9 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A replaced record serves only to lead its successor to what it has missed. Another master may
-// have deferred something for it, which shows only in the read that follows its replacement.
+// A replaced record is kept only so that its successor can find the removals that it missed. It is
+// not erased until the replacement has been stored and read back, because another master may have
+// deferred a removal for it in the meantime.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -371,7 +376,8 @@ MemberRecords::Writes MemberRecords::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
-  // The store may take only the first writes, and a deleted entry may have gone into a new one.
+  // Deletions go last. The store may apply only the first writes, and an entry that was merged into
+  // a new one must not be deleted before the new one is stored.
   std::ranges::stable_partition(writes.in_order,
                                 [](const auto& each) { return each.second.has_value(); });
   return writes;
@@ -399,7 +405,8 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // Such a member has left since the snapshot, or is new at another master, which enrols it again.
+  // Forget the members that reappeared when the store was restored from a snapshot. Each has either
+  // left since then, or has just joined another master, which will register it again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

@@ -1,21 +1,28 @@
-// The durable facts about a cluster's members: who they are, and the removals that those have missed
-// that were away. A removal needs every *active* member, and is deferred for the *forgotten* ones.
-// A forgotten member is *absent* at first, which means that operators still see it.
+// MemberRecords holds a cluster's stored membership: which nodes belong to it, and which removals
+// each missed while it was away. A removal must reach every *active* member, and is deferred for
+// the *forgotten* ones, so that a returning node cannot bring removed blocks back.
 //
-//   active → it stops or stays silent → absent → struck off → erased, as the oldest of too many
+// A member's record goes through these states:
+//   1. It is active while the node runs.
+//   2. When the node stops or stays silent, it is forgotten and *absent*: operators still see it.
+//   3. Later it expires (is *struck off*), and operators no longer see it.
+//   4. It is erased once it is the oldest of too many expired records.
+// A record becomes active again when its node returns, and is *replaced* when another process joins
+// with its disk or pool. Records are keyed by the process's epoch.
 //
-// It is active again when it returns, or replaced when another process has its disk or pool. What it
-// is owed is bounded, and grows coarser: keys, then whole namespaces, then everything. Disks remember
-// the roster's id, so that they begin empty if it has erased their record.
+// The removals deferred for a member are bounded by making them coarser: first keys, then whole
+// namespaces, then everything. Disks remember the membership's id, so that they start empty if
+// their record has been erased.
 //
-// A member is known by its epoch, and its successor by a disk or pool that they share. The roster is a
-// set of keys and values, which kvstore/master/leadership.py stores:
+// The records are key-value pairs, which kvstore/master/leadership.py keeps in a file or in etcd:
+//   1. take_writes() returns the pending changes.
+//   2. The caller stores them, and reads the whole state back.
+//   3. on_read() merges that state.
+// A change takes effect in memory at once. Masters may overwrite each other's changes. The master
+// that hears from the member then repeats its change, and no lost write lets a member miss a
+// removal.
 //
-//   take_writes() → they are stored → all is read → on_read()
-//
-// A change counts here at once. Masters may overwrite each other's; each change is then made again
-// by the master that hears the member, and no lost one lets a member miss a removal.
-// Threads: any; callers hold the members' lock. No clock or socket in here.
+// Callers must hold Members::lock(). The class uses no clock or socket.
 #pragma once
 
 #include <functional>
@@ -30,75 +37,96 @@ namespace kvstore {
 
 class MemberRecords {
  public:
-  static constexpr size_t kAwayMax = 256;  // records that are not active; the oldest go
-  // A member that is owed more keys drops a whole namespace. The second bound holds once it is struck off.
+  // At most this many records of expired members are kept. The oldest are erased first.
+  static constexpr size_t kAwayMax = 256;
+  // A member that misses the removal of more keys than this must drop a whole namespace instead.
+  // The lower limit applies once the member has expired.
   static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
-  // If more namespaces are owed in all, the member that is owed the most of them begins empty.
+  // If more namespace drops than this are deferred in total, the member with the most of them must
+  // drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
-  static constexpr size_t kDisksMax =
-      4096;  // positions; those that have not changed for longest go
+  // Journal positions are kept for this many disks. The least recently updated is dropped first.
+  static constexpr size_t kDisksMax = 4096;
 
   enum class State : uint8_t { kActive, kForgotten, kReplaced };
   struct Record {
     wire::ClusterNode node;
     wire::Route route = wire::Route::kDirect;
-    std::vector<uint64_t> storage{};  // as in wire::Join
+    std::vector<uint64_t> storage{};  // These ids identify the node's disks and preserved pool.
     State state = State::kActive;
-    uint64_t order = 0;  // among those that are not active
+    // Inactive records are numbered in the order in which they became inactive.
+    uint64_t order = 0;
     void fields(auto& c) {
       c(node.epoch)(node.address, 1024)(node.host, 1024)(node.capacity_bytes)(node.version);
       c.list(node.paths, wire::kPathsMax, 4, wire::kAddressBytesMax)(route, wire::kRoutes);
       c.list(storage, wire::kStorageIdsMax)(state, uint8_t{3})(order);
     }
   };
-  const std::map<uint64_t, Record>& records() const { return records_; }  // by epoch
+  // Returns all records, keyed by the node's epoch.
+  const std::map<uint64_t, Record>& records() const { return records_; }
   const Record* find(uint64_t epoch) const;
   uint64_t changes() const { return changes_; }
-  uint64_t id() const;  // It is zero unless the roster is durable and has been read.
+  // Returns the stored membership's random id, or zero if none has been read or created yet.
+  uint64_t id() const;
 
-  void activate(Record record);  // It replaces the records with which it shares storage.
+  // Makes the record active, and marks the records that share a disk or pool with it as replaced.
+  void activate(Record record);
   void forget(uint64_t epoch, bool as_absent = false);
-  std::vector<uint64_t> with_predecessors(uint64_t epoch) const;  // They share storage with it.
+  // Returns `epoch` and the epochs of all records that share a disk or pool with it.
+  std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   bool is_absent(uint64_t epoch) const;
-  bool has_storage(std::span<const uint64_t> storage) const;  // A member has any of it.
-  void erase(uint64_t epoch);                                 // Nothing of it can come back.
-  bool is_stored(uint64_t epoch) const;  // as active; all that it has missed has then been read
+  // Returns true if any record that has not been replaced lists one of these disks or pools.
+  bool has_storage(std::span<const uint64_t> storage) const;
+  void erase(uint64_t epoch);  // Erases the record of a member whose blocks cannot come back.
+  // Returns true once the member is stored as active. By then, all removals that it has missed have
+  // been read from the state store.
+  bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
-  // It outlives the member's record, since a copy of the disk may come at any time.
+  // Returns a disk's latest journal position. Positions outlive member records, because a node with
+  // an outdated clone of the disk may try to join at any time.
   std::optional<DiskPosition> position_of(uint64_t disk) const;
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the forgotten members that will not drop this namespace, or end its pins, anyway.
+  // Returns the absent or expired members for which a removal (or an unpin) in this namespace must
+  // be stored. Members that must already drop (or unpin) the whole namespace are left out.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
-  // Returns a ticket for has_read().
+  // Records a removal for members that are away. Pass the result to has_read() to learn when the
+  // removal is stored.
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // The member is to drop all blocks of a digest as in wire::Missed. Returns whether that is stored.
+  // Records that the member must drop a whole namespace, and returns whether that is stored yet.
+  // `digest` may also be wire::Missed::kEverything or kDisks.
   bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
-  std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;  // and by its predecessors
+  // Returns the removals missed by this member, or by earlier processes with its disks or pool.
+  std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
-  void tidy();  // It erases what is no longer needed. REQUIRES: is_known().
+  void tidy();  // Erases obsolete records and deferred removals. REQUIRES: is_known().
 
-  // ---- storing. Without await_store() it lives in memory alone.
+  // ---- storing
+  // Enables persistence. Without this call, the records are kept only in memory.
   void await_store() { is_durable_ = true; }
   bool is_durable() const { return is_durable_; }
   bool is_known() const { return !is_durable_ || first_read_; }
-  bool was_found() const { return first_read_.value_or(0) > 0; }  // The first read had members.
+  // Returns true if the first read of the state store found any members.
+  bool was_found() const { return first_read_.value_or(0) > 0; }
   bool has_read(uint64_t ticket) const { return read_ticket_ >= ticket; }
-  const std::string& error() const { return error_; }  // of the last attempt to store it
+  // Returns why the last sync with the state store failed, or an empty string.
+  const std::string& error() const { return error_; }
 
   using Stored = std::map<std::string, std::string>;
   struct Writes {
     uint64_t ticket = 0;
-    std::vector<std::pair<std::string, std::optional<std::string>>> in_order;  // Nothing deletes.
+    // The pairs are keys and values. A value of nullopt deletes the key.
+    std::vector<std::pair<std::string, std::optional<std::string>>> in_order;
   };
-  int event_fd() const { return wanted_.fd(); }  // It is readable while take_writes() is due.
+  // Returns a descriptor that is readable while take_writes() should be called.
+  int event_fd() const { return wanted_.fd(); }
   bool wants_sync() const { return taken_ticket_ < ticket_; }
   Writes take_writes();
-  // It returns the keys whose values are damaged, which it ignores. With `rewound`, the store has lost
-  // data, which is written back.
+  // Merges the state read from the store, and returns the keys whose corrupt values were ignored.
+  // `rewound` means that the store has lost data, which is then queued to be written back.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 
@@ -106,17 +134,17 @@ class MemberRecords {
   struct Deferral {
     wire::Missed missed;
     std::vector<uint64_t> members;
-    std::string tenant;  // of the caller's token
+    std::string tenant;  // The tenant comes from the token of the client that removed the keys.
     void fields(auto& c) { c(missed).list(members, wire::kNodesMax)(tenant); }
   };
   struct Disk {
     uint64_t id = 0;
     DiskPosition position;
-    uint64_t order = 0;  // of its last change
+    uint64_t order = 0;  // A more recently updated disk has a higher `order`.
     void fields(auto& c) { c(id)(position)(order); }
   };
   void put(const Record& record);
-  void put(const Deferral& deferral);  // One without members is erased.
+  void put(const Deferral& deferral);  // Writes a deferral, or erases it if it has no members.
   void write(const std::string& key, const std::optional<std::string>& value);
   bool take(const std::string& key, const std::optional<std::string>& value);
   uint64_t next_ticket();
@@ -126,14 +154,16 @@ class MemberRecords {
   void coarsen(const std::map<uint64_t, size_t>& members);
   void make_room();
 
-  Stored values_;  // with the changes that are not stored yet
+  Stored values_;  // values_ mirrors the state store, plus the changes that are not stored yet.
   std::map<uint64_t, Record> records_;
-  std::map<uint64_t, Disk> disks_;            // by id
-  std::map<uint64_t, Deferral> deferrals_;    // by name
-  std::map<std::string, uint64_t> unstored_;  // the ticket of each key's last change
+  std::map<uint64_t, Disk> disks_;          // The key is the disk's id.
+  std::map<uint64_t, Deferral> deferrals_;  // The key is wire::Missed::name.
+  // unstored_ maps each key with a pending write to the sequence number (ticket) of that write.
+  std::map<std::string, uint64_t> unstored_;
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;
-  std::optional<size_t> first_read_;  // its number of records
+  // first_read_ is the number of records that the first read found.
+  std::optional<size_t> first_read_;
   std::string error_;
   Event wanted_;
 };

@@ -8,7 +8,8 @@
 namespace kvstore {
 namespace {
 
-bool uses_grpc(const Member& member) { return member.node.version == 0; }  // It is not recorded.
+// A member that joined over gRPC has no stored record.
+bool uses_grpc(const Member& member) { return member.node.version == 0; }
 
 bool is_running(const Member& member) {
   return !member.node.suspect && !member.record.connection.expired();
@@ -26,7 +27,8 @@ void note_positions(Member& member, std::span<const DiskHistory> disks) {
 
 // ---- members -----------------------------------------------------------------------------------
 
-// While the store is away and has never been read, every node is let in, so that reads go on.
+// If the state store is down and has never been read, nodes are admitted unchecked so that the
+// cache keeps serving.
 Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* reply) {
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
@@ -54,13 +56,15 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
   register_member(member, &join);
-  member.record.has_changed = true;  // Its first report has its route.
+  // The record must be written again after the first report, which carries the node's route.
+  member.record.has_changed = true;
   reply->missed = take_missed(member);
   return &member;
 }
 
-// A copy may be as new as the disk of a member that is idle. It then waits, and is found outdated once
-// that member's journal has changed. A process at the member's own address is its successor.
+// Returns true if the node must not join because one of its disks may be a clone. A clone of an
+// idle member's disk looks current, so its node waits, and is refused once the member's journal
+// advances. A process at the member's own address is taken to be a restart of that member.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -71,14 +75,14 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     store_positions(*other);
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
-    // The member may be about to join again, after this master's start or a broken connection.
+    // A recently seen member may be about to rejoin after a master restart or a broken connection.
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // A master that cannot read the roster may know an old position, and so ends no node.
+  // An `outdated` reply makes the node exit, so omit it while the stored positions may be stale.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -89,13 +93,15 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // A member may have sent its join before it told another master of a later number.
+    // A known member's join may lag behind a position that it has since reported to another master.
+    // That is harmless if both are from the same run of the node.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
 }
 
-// A position in another run is that of a successor, which another master has stored.
+// Stores the journal positions of the member's disks. A stored position from a different run is
+// left alone, because another master wrote it for the member's successor.
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
@@ -104,13 +110,14 @@ void MemberRegistry::store_positions(const Member& member) {
   }
 }
 
-// Says what the node must drop, since its record was erased and no removal was kept for it.
+// Returns what a joining node must drop (kEverything or kDisks) because its record was erased, so
+// that no removals were kept for it. Returns null if the node may keep its blocks.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
   const auto is_lost = [&](uint64_t id) {
-    // A node that can read no journal does not know where its disks have served.
+    // A node that cannot read its journals sends no disk histories, so use the stored positions.
     const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
     const bool has_served = disk != join.disks.end()
                                 ? disk->membership_id == member_records_.id()
@@ -120,8 +127,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// A node has taken over only the kept pool of one before wire 5, whose disks remember no roster.
-// They get a record of their own.
+// Handles a node that took over the preserved pool, but not the disks, of a node before wire
+// version 5. Such disks store no membership id, so they get a separate record that empties them if
+// they return.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -137,7 +145,8 @@ void MemberRegistry::keep_older_disks(const Member& member) {
   }
 }
 
-// The positions of running members change too often to be stored.
+// Journal positions are stored only once a member stops running, since they change too often
+// before.
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member)) store_positions(*member);
@@ -160,7 +169,8 @@ void MemberRegistry::mark_absent(Member& member) {
   publish();
 }
 
-// The node's reports count no more, so it joins again, and then learns what it has missed.
+// Hides the member from clients and refuses its further reports. The node must then rejoin, which
+// gives it the removals that it has missed.
 void MemberRegistry::unlist(Member& member) {
   if (std::exchange(member.record.is_absent, true)) return;
   member.stripes.joins.fetch_add(1);
@@ -168,15 +178,16 @@ void MemberRegistry::unlist(Member& member) {
   members_.note_change();
 }
 
-// The member runs, so no other process has its address or its storage. A report may be late, and
-// so ends only those that are silent.
+// Records the member as active, and removes other members with the same address or storage. When
+// called for a report (`join` is null), it removes only silent ones, since the report may be stale.
 void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   const MemberRecords::Record* const known = member_records_.find(member.node.epoch);
   if (!uses_grpc(member) && member_records_.is_known()) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       member_records_.defer_all(member.node.epoch, lost);
     if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
-    // Masters may know a node by different addresses, and must not overwrite these in turn.
+    // Masters may know a node by different addresses. Keep the stored address unless the member has
+    // changed, so that masters do not keep overwriting each other.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
@@ -200,7 +211,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// A disk may come back at another address, but a pool that its host's next node lacks is lost.
+// Retires `before`, whose address `member` has taken. Its disks may return at another address, but
+// its preserved pool is considered lost if the next node on the same host did not take it over.
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
@@ -220,7 +232,7 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   const bool has_mark =
       report.stale_mark != 0 && record.is_stored && can_be_owed(member) &&
       member_records_.defer_all(member.node.epoch, wire::Missed::kDisks, report.stale_mark);
-  // A node before wire 4 names its disk or pool only here.
+  // A node before wire version 4 sends its disk or pool id only in reports, not when it joins.
   if (record.storage.empty() && report.counts.disk_id != 0) {
     record.storage = {report.counts.disk_id};
     record.has_changed = true;
@@ -239,7 +251,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// A node of wire 4 drops only single namespaces. Its first report names all that it has.
+// Turns a deferred "drop everything" into one drop per namespace, which is all that a node of wire
+// version 4 understands. The node's first report lists all its namespaces.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -253,7 +266,8 @@ void MemberRegistry::spell_out(const Member& member, const wire::Report& report)
   member_records_.on_applied(member.node.epoch, names);
 }
 
-// A node before wire 4 cannot apply them.
+// Returns the missed removals that have not been sent on this connection yet. For a node before
+// wire version 4, which cannot apply them, they are marked as applied at once.
 std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
   std::vector<wire::Missed> unsent;
   std::vector<uint64_t> names;
@@ -310,7 +324,7 @@ void MemberRegistry::publish() {
   }
   stores_removals_.store(member_records_.is_durable() && member_records_.is_known());
   durable_.store(stores_removals_.load() && all_apply);
-  // Clients take these two only with a new list of nodes.
+  // Clients pick up any_forgotten_ and digest_ only with a new node list, so signal any change.
   const bool any_forgotten = !member_records_.to_defer_for(wire::Missed::kEverything).empty();
   const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
   if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
@@ -357,7 +371,8 @@ MemberRecords::Writes MemberRegistry::take_writes() {
   return member_records_.take_writes();
 }
 
-// A member that is heard here stays, whatever another master has stored. Its next report enrols it.
+// A member that still reports to this master stays in the table, whatever another master has
+// stored. Its next report registers it again.
 std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
                                                  const MemberRecords::Stored& stored, bool rewound,
                                                  Nanos now) {
@@ -366,7 +381,7 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   std::vector<std::string> damaged = member_records_.on_read(ticket, stored, rewound);
   if (known) erase_revived(*known);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
-    // A node with an outdated disk is told so at its next join.
+    // A node with an outdated disk is removed here, and learns the reason when it rejoins.
     if (const auto join = std::exchange(member->record.unchecked, std::nullopt)) {
       outdated(join->disks, true).empty() ? register_member(*member, &*join)
                                           : members_.remove(number);
@@ -388,7 +403,8 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// A running member has long applied what its predecessors were owed in a snapshot.
+// Erases the records of running members' predecessors that a restored snapshot has brought back.
+// The running members have already applied the removals deferred for those records.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;

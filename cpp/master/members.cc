@@ -26,7 +26,7 @@ Member* Members::with_epoch(uint64_t epoch) const {
   return at == table_->end() ? nullptr : at->second.get();
 }
 
-// Clients keep a member's addresses, so a process that comes with others is a new member.
+// Clients cache a member's address, so a process that rejoins at another becomes a new member.
 Member& Members::join(wire::ClusterNode self, Nanos now) {
   for (const auto all = snapshot(); const auto& [number, member] : *all) {
     if (member->node.epoch != self.epoch) continue;
@@ -68,7 +68,7 @@ std::vector<NodeNumber> Members::tick(Nanos now) {
   const Nanos gap = now - std::exchange(ticked_at_, now).value_or(now);
   std::vector<NodeNumber> struck_off;
   for (const auto& [number, member] : *table_) {
-    // After such a gap it is this process that has slept, and no node.
+    // A long gap between ticks means that the master was paused, so it is not counted as silence.
     if (gap > timing.master.tick_gap)
       member->reported_at = std::min(now, member->reported_at + gap);
     const Nanos silence = now - member->reported_at;

@@ -1,10 +1,12 @@
-// The master's one table of members, and their life:
+// Members is the master's table of nodes, and its failure detector. A member that stops reporting
+// goes through these states:
+//   1. It becomes a *suspect*, which clients use last.
+//   2. It is *lost*, and its blocks are re-replicated.
+//   3. It expires (is *struck off*), and leaves the table.
+// A member that reports again before step 3 keeps its blocks. A process with a new epoch is a new
+// member, even at the same address.
 //
-//   join → reports → silent: *suspect*, used last → *lost*, its replicas are restored → struck off
-//
-// A member that reports again has lost nothing. Another epoch at its address is another member.
-// Threads: any. Callers hold lock(), but for the calls that say otherwise. No clock in here: `now`
-//   is an argument.
+// Callers must hold lock() unless noted. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <functional>
@@ -13,7 +15,8 @@
 
 namespace kvstore {
 
-// Nodes on two hosts may both have a loopback address, or the path of a unix socket.
+// Returns true if two nodes have the same endpoint. Equal loopback addresses or Unix socket paths
+// count only if the nodes are on the same host.
 bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other);
 
 struct SilenceLimits {
@@ -25,28 +28,32 @@ struct SilenceLimits {
 class Members {
  public:
   enum class Event : uint8_t { kJoined, kRejoined, kSuspect, kLost, kBack, kGone };
-  using OnEvent = std::function<void(Member&, Event)>;  // A member that is gone is in no table.
+  // For kGone, the callback runs after the member has been removed from the table.
+  using OnEvent = std::function<void(Member&, Event)>;
   Members(const SilenceLimits& limits, OnEvent on_event)
       : limits_(limits), on_event_(std::move(on_event)) {}
 
   [[nodiscard]] std::unique_lock<std::mutex> lock() const { return std::unique_lock(mutex_); }
   const MemberTable& table() const { return *table_; }
-  // It stays as it is, so it may be kept after the lock is released.
+  // Returns the current table. It is copy-on-write, so it stays valid after the lock is released.
   std::shared_ptr<const MemberTable> snapshot() const { return table_; }
   Member* find(NodeNumber number) const;
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  Member& add(wire::ClusterNode self, Nanos now);  // A suspect is lost from the start.
+  // Adds a member. One that is added as a suspect counts as lost from the start.
+  Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
-  std::vector<NodeNumber> tick(Nanos now);  // Returns those that are to be struck off.
+  // Updates the state of silent members, and returns the expired ones for the caller to remove.
+  std::vector<NodeNumber> tick(Nanos now);
   void remove(NodeNumber number);
-  void note_change();  // Clients are to fetch the list again.
-  void publish();      // It updates what the next calls return.
+  void note_change();  // Makes clients fetch the node list again.
+  void publish();      // Refreshes the lock-free flags all_reported() and any_suspect().
 
-  // Without the lock.
+  // The three methods below need no lock.
   uint64_t changes() const { return changes_.load(); }
-  bool all_reported() const { return all_reported_.load(); }  // The index has all but the suspects.
+  // Returns true if every member, except for suspects, has reported all its blocks.
+  bool all_reported() const { return all_reported_.load(); }
   bool any_suspect() const { return any_suspect_.load(std::memory_order_relaxed); }
 
  private:
@@ -55,7 +62,7 @@ class Members {
   std::atomic<uint64_t> changes_{0};
   std::atomic<bool> all_reported_{true}, any_suspect_{false};
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::shared_ptr<const MemberTable> table_ = std::make_shared<MemberTable>();
   NodeNumber next_number_ = 1;
   std::optional<Nanos> ticked_at_;

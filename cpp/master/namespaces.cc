@@ -13,14 +13,14 @@ bool may_have_blocks(const Member& member, const std::string& digest) {
 
 }  // namespace
 
-// REQUIRES: mutex_ held. Null if there are too many.
+// Finds or creates a namespace. Returns null if the table is full. REQUIRES: mutex_ is held.
 Namespaces::Space* Namespaces::find(const std::string& digest) {
   const auto at = spaces_.find(digest);
   if (at != spaces_.end()) return &at->second;
   return spaces_.size() < wire::kNamespacesMax ? &spaces_[digest] : nullptr;
 }
 
-// REQUIRES: mutex_ held.
+// REQUIRES: mutex_ is held.
 void Namespaces::raise(Space* space, uint32_t version) {
   if (version <= space->version) return;
   space->version = version;
@@ -43,7 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (lives) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // A node does not report the version of a namespace again that has ended here and is in use anew.
+  // When an expired namespace is used again, nodes do not resend its version, so recreate its entry
+  // from the usage report.
   for (const wire::NamespaceUse& use : report.uses) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -90,8 +91,8 @@ std::vector<wire::NamespaceVersion> Namespaces::changed_since(uint64_t* seen) co
   std::vector<wire::NamespaceVersion> changed;
   if (*seen == changes_) return changed;
   for (const auto& [digest, space] : spaces_) {
-    if (space.version > 1 && space.changed > *seen)  // every namespace begins with the first
-      changed.push_back({digest, space.version});
+    // Version 1 need not be sent, because every namespace starts with it.
+    if (space.version > 1 && space.changed > *seen) changed.push_back({digest, space.version});
   }
   *seen = changes_;
   return changed;
@@ -101,7 +102,7 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // A node that has reported nothing yet has version 1.
+  // The new version is at least 2, because a node that has not reported yet may hold version 1.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }
@@ -121,7 +122,8 @@ std::vector<Namespaces::Known> Namespaces::list() const {
   const std::lock_guard lock(mutex_);
   std::vector<Known> all;
   for (const auto& [digest, space] : spaces_) {
-    if (space.version == 0) continue;  // a client has named it, no more
+    // Skip a namespace that a client has opened but no node has reported.
+    if (space.version == 0) continue;
     Known& known = all.emplace_back(Known{digest, space.record, space.version, {}, {}});
     for (const auto& [node, version] : space.nodes) {
       known.nodes.push_back(node);

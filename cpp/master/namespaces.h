@@ -1,7 +1,9 @@
-// Which version of each namespace counts in a cluster: the highest that a node has reported, or that a
-// clear has made. A node that is behind learns of it with its next report, and drops what is older.
-// Of a namespace that has ended only the version stays, and only if it was ever cleared.
-// Threads: any.
+// Namespaces tracks the current version of each namespace, which is the highest that a node has
+// reported or a clear has set. A node that is behind learns the version from the reply to its next
+// report, and drops its older blocks.
+//
+// When an idle namespace expires, only its version is kept, and only if it was ever cleared.
+// All methods are thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -22,43 +24,48 @@ class Namespaces {
  public:
   struct Known {
     std::string digest;
-    std::string record;  // empty: no client of the cluster has used it yet
+    std::string record;  // The record is empty until a client opens the namespace at this master.
     uint32_t version = 0;
-    std::vector<NodeNumber> nodes;   // that know it
-    std::vector<NodeNumber> behind;  // of them: not yet at this version
+    std::vector<NodeNumber> nodes;   // These nodes have reported the namespace.
+    std::vector<NodeNumber> behind;  // These nodes still have an older version.
   };
 
   void name(const std::string& digest, const std::string& record);
-  // `is_live` says which namespaces have not ended.
+  // Records the versions in a node's report. `is_live` returns false for an expired namespace.
   void on_report(const wire::Report& report,
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
   void forget(const Member& member);
-  // Says whether a member that is silent, restarts or was struck off may bring back blocks that no
-  // clear has ended. An operator must then still find the namespace. REQUIRES: the members' lock.
+  // Returns true if a silent, restarting or expired member may bring back blocks of the namespace.
+  // The namespace must then stay listed, so that an operator can clear it.
+  // REQUIRES: Members::lock() is held.
   bool may_be_held(const std::string& digest, const MemberTable& members,
                    const MemberRecords& member_records) const;
-  // What has changed since `seen`, which becomes now.
+  // Returns the versions that have changed since the cursor `*seen`, and advances the cursor.
   std::vector<wire::NamespaceVersion> changed_since(uint64_t* seen) const;
-  // Its new version, at least `least`; none if too many are known already.
+  // Raises the namespace's version, to `least` or higher, and returns the new version. Returns
+  // nullopt if the table of namespaces is full.
   std::optional<uint32_t> clear(const std::string& digest, uint32_t least);
-  uint32_t version(const std::string& digest) const;        // 1 if it is not known
-  void raise(const std::string& digest, uint32_t version);  // It was stored elsewhere.
-  std::vector<Known> list() const;                          // It may have some that have ended.
+  uint32_t version(const std::string& digest) const;  // An unknown namespace has version 1.
+  // Adopts a version from the state store, if it is higher than the current one.
+  void raise(const std::string& digest, uint32_t version);
+  std::vector<Known> list() const;  // The list may include expired namespaces.
 
  private:
   struct Space {
     std::string record;
     uint32_t version = 0;
-    uint64_t changed = 0;  // when, in changes
+    // `changed` is the value that changes_ had when the version was last raised.
+    uint64_t changed = 0;
     std::map<NodeNumber, uint32_t> nodes;
-    std::vector<uint64_t> gone{};  // The members with these epochs had blocks of this version.
+    // `gone` lists the epochs of removed members that held blocks of this version.
+    std::vector<uint64_t> gone{};
   };
   Space* find(const std::string& digest);
   void raise(Space* space, uint32_t version);
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::map<std::string, Space> spaces_;
   uint64_t changes_ = 0;
 };

@@ -1,6 +1,7 @@
-// The match counts and complaints of a cluster's other masters. Each master answers only its own
-// clients, and no master connects to another, so the nodes carry these between them.
-// Threads: any. No clock in here: `now` is an argument.
+// OtherMasters holds the hit statistics and client complaints of the cluster's other masters. Each
+// master sees only its own clients, and masters do not connect to each other, so the nodes relay
+// these figures (member/match_relay.h).
+// All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <algorithm>
@@ -24,13 +25,14 @@ class OtherMasters {
     uint64_t requested = 0, hits = 0;
   };
 
-  // Returns true for one caller in each interval, whose node then carries this master's counts.
+  // Returns true once per interval. The caller then gives this master's counts to a node to relay.
   bool is_time_to_send(Nanos now) {
     Nanos due = send_at_.load();
     return now >= due && send_at_.compare_exchange_strong(due, now + timing.master.share_counts);
   }
 
-  // Two nodes may overtake each other, so the higher count stays. `version` is the wire of the node.
+  // Records another master's counts. Updates relayed by different nodes can arrive out of order, so
+  // the higher count wins. `version` is the wire version of the relaying node.
   void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {
@@ -40,7 +42,8 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    // An older node drops the fields of wire 5, so it counts only while no newer one brings them.
+    // A node before wire version 5 drops fields, so use its update only if no newer node relays
+    // any.
     if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;
@@ -55,7 +58,7 @@ class OtherMasters {
       master.by_namespace[count.digest] = {count.requested, count.hits};
   }
 
-  // Returns their sums, by the namespaces' digests.
+  // Returns the match counts summed over the other masters, keyed by namespace digest.
   std::map<std::string, Counts> sums(Nanos now) const {
     std::map<std::string, Counts> all;
     const std::lock_guard lock(mutex_);
@@ -75,7 +78,8 @@ class OtherMasters {
       return now - each.second.heard <= timing.master.shared_counts_ttl;
     });
   }
-  std::vector<wire::HitStatsReply> hit_stats(Nanos now) const {  // without their curves
+  // Returns the hit statistics of each other master, without the hit-ratio curve.
+  std::vector<wire::HitStatsReply> hit_stats(Nanos now) const {
     std::vector<wire::HitStatsReply> all;
     const std::lock_guard lock(mutex_);
     for (const auto& [name, master] : masters_) {
@@ -104,9 +108,9 @@ class OtherMasters {
   struct Master {
     Nanos heard = 0, period = 0, whole_until = 0;
     wire::Complaints complaints;
-    uint64_t requested = 0;  // in all namespaces
+    uint64_t requested = 0;  // The requested blocks are summed over all namespaces.
     std::map<std::string, Counts> by_namespace;
-    std::vector<uint64_t> slow;  // epochs
+    std::vector<uint64_t> slow;  // Slow nodes are identified by their epochs.
     std::vector<wire::SpaceHitStats> hit_stats;
   };
   static uint64_t total(const std::vector<wire::SpaceHitStats>& spaces) {
@@ -118,7 +122,7 @@ class OtherMasters {
   }
   std::atomic<Nanos> send_at_{0};
   mutable std::mutex mutex_;
-  std::map<uint64_t, Master> masters_;  // guarded by mutex_
+  std::map<uint64_t, Master> masters_;  // mutex_ guards this field.
 };
 
 }  // namespace kvstore

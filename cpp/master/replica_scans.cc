@@ -1,4 +1,5 @@
-// The surveys of copy_scheduler.h: one pass after the other over a node's blocks.
+// This file implements CopyScheduler's replica scans. In a scan, a node lists its blocks and the
+// master checks their replica counts. A node runs one scan at a time.
 #include "master/copy_scheduler.h"
 #include "values/timing.h"
 
@@ -9,8 +10,8 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// A pass that has begun is finished, or frequent changes of the members would let none get anywhere.
-// Only a dry run interrupts it, since an operator waits.
+// Starts the member's next replica scan if one is due. A running scan is allowed to finish, or
+// frequent membership changes would starve it. Only a dry run preempts it, since an operator waits.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
@@ -23,7 +24,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
-    // The count follows the copies before it, and the other nodes' joins at a new master.
+    // A drain recounts only after its copies have finished. At a new master it also waits for
+    // possible destinations to join.
     if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
       return;
     const bool any = std::ranges::any_of(
@@ -35,13 +37,15 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   } else if (!settled) {
     return;
   }
-  if (pass == Pass::kRepair) copies.queue.blocks.clear();  // It finds them again, in their order.
+  // A repair scan finds the queued blocks again, most recently used first.
+  if (pass == Pass::kRepair) copies.queue.blocks.clear();
   copies.scan = {pass, next_scan_++, now};
   copies.scan_due = kNever;
   copies.repair_due = false;
 }
 
-// Older blocks would be the first to go on every other node. Without another node, none is too old.
+// Returns the greatest block age that any node except `without` retains. A copy of an older block
+// would be the first to be evicted. Returns kNever if there is no other node.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {
@@ -70,12 +74,12 @@ void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Na
         copies.queue.blocks.push_back(block);
       continue;
     }
-    // Only a node that answers has surely taken a block over.
+    // Only a replica on a responsive node that is not draining counts as safe.
     const auto elsewhere = std::ranges::count_if(all[i].holders, [&](const Member* holder) {
       return holder != &member && !holder->node.suspect && !holder->drains();
     });
     if (pass == Pass::kDrainCount) instructions->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
-    if (!all[i].has(member)) continue;  // It has gone since the node has listed it.
+    if (!all[i].has(member)) continue;  // The node has dropped the block since listing it.
     const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
     ++count.blocks;
     if (others >= offer.replicas) continue;
@@ -108,7 +112,8 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
     copies.scan = {Pass::kDrainCopy, next_scan_++, now};
     return;
   }
-  if (copies.scan_due <= now) return;  // The members have changed during the count.
+  // If the membership changed during the count, another scan is due and the drain is not done.
+  if (copies.scan_due <= now) return;
   const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;
   drain.rounds = 0;

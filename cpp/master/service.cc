@@ -8,7 +8,7 @@
 namespace kvstore {
 namespace {
 
-// A draining node passes as a suspect, so that clients of wire 1 use it last too.
+// A draining node is listed as a suspect, so that clients of wire version 1 also use it last.
 std::vector<wire::ClusterNode> nodes_of(const std::vector<MemberStatus>& members) {
   std::vector<wire::ClusterNode> nodes;
   nodes.reserve(members.size());
@@ -23,8 +23,8 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// Returns the hits. They end where only silent nodes have the blocks, or where another rank lacks
-// its shards.
+// Adds a match to the hit statistics, and returns its number of hits. The hits end at the first
+// block that only silent nodes hold, or whose shard for another rank is missing.
 uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
                          HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
@@ -39,13 +39,14 @@ uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire
   return static_cast<uint32_t>(hits);
 }
 
-// The index does not know namespaces. So a tenant is not told that a silent node has a key.
+// Explains a miss. The index does not know which namespace a key belongs to, so a tenant does not
+// learn whether a silent node has the key: it might be another tenant's.
 Outcome explain_at_master(Master& master, const wire::Explain& message,
                           const HitStats::Space& space, bool of_tenant, Nanos now) {
   HitStats& hit_stats = master.hit_stats;
   wire::Explained why = hit_stats.explain(space, message.keys, of_tenant || message.denied, now);
   why.node_away = of_tenant && (master.holdings.any_silent() || hit_stats.lost_node_lately(now));
-  // Otherwise the caller cannot reach a node that the master still hears.
+  // If a live node holds the block, the caller must have missed because it cannot reach that node.
   if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
       master.holdings.holds_all_shards(message.keys.front(), message.ranks))
     why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
@@ -63,7 +64,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// What is left of the message afterwards is a plain question, about the keys that count.
+// Answers a match over KV groups. It then rewrites `message` into a plain Locate for the keys that
+// count towards the hit statistics.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -76,7 +78,8 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
     located->writers =
         writers_of_groups(message->keys.size(), message->groups, message->run, message->gaps, find);
   }
-  message->counted = message->counted && located->settled;  // Otherwise the caller asks again.
+  // While the index is incomplete the client will ask again, so this attempt is not counted.
+  message->counted = message->counted && located->settled;
   if (!message->counted) return message->keys.clear();
   const wire::Group& first = message->groups.front();
   message->held_max =
@@ -101,7 +104,7 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);
   if (message.counted) {
-    // While the index is being filled, the client goes by what the nodes say.
+    // While the index is being filled, clients ask the nodes instead, so the match is not counted.
     if (located.settled || master.has_all_reports())
       located.hits = count_hit_stats(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
@@ -117,7 +120,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // An older client defers no removal, and so must still fail at an absent member.
+    // Clients before wire version 4 cannot defer removals. They must still see absent members, so
+    // that their removals fail instead of skipping those members.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);
@@ -292,7 +296,7 @@ class MasterService final : public Service {
     };
     return outcome;
   }
-  // Where versions are stored, the Python side answers once this one is.
+  // Clears the namespace. With a state store, the Python side replies once the version is stored.
   Outcome clear(uint32_t least) {
     if (!master_->leadership.has_state()) {
       const auto version = master_->namespaces.clear(digest_, least);
@@ -309,14 +313,15 @@ class MasterService final : public Service {
   }
 
   const std::shared_ptr<Master> master_;
-  const std::string digest_;  // of the client's namespace
-  const std::string tenant_;  // of its token
-  const std::string owner_;   // the tenant of its namespace
+  const std::string digest_;  // The digest identifies the client's namespace.
+  const std::string tenant_;  // This tenant comes from the client's token.
+  const std::string owner_;   // This tenant owns the client's namespace.
   const Tenancy::Handle namespace_use_;
   const std::shared_ptr<HitStats::Space> space_;
   HitStatsRequests hit_stats_;
   struct Joined {
-    std::atomic<NodeNumber> node{0};  // Its reports count for this member alone.
+    // The session may report only for the member that it joined as.
+    std::atomic<NodeNumber> node{0};
     std::atomic<uint64_t> join{0};
   };
   const std::shared_ptr<Joined> joined_ = std::make_shared<Joined>();

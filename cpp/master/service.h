@@ -1,5 +1,5 @@
-// What a master answers on the wire (docs/wire.md): where blocks are, who the members are, and the
-// nodes' reports. It has no socket.
+// The master's Service handles its wire requests (docs/wire.md): block lookups, membership queries
+// and the nodes' reports. It does no I/O, since the Server owns the sockets.
 #pragma once
 
 #include "master/master.h"

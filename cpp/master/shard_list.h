@@ -1,5 +1,5 @@
-// The replicas of all shards of one block in the master's index. Two stand in the list itself, so
-// that a block of one rank costs no allocation. Threads: one at a time.
+// ShardList holds the replicas of all shards of one block in the master's index. Two replicas fit
+// inline, so an unsharded block usually needs no allocation. The class is not thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -14,9 +14,11 @@ namespace kvstore {
 
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
-  uint32_t life = kNoIncarnation;  // an incarnation of the index
+  // The incarnation identifies the node, and the resync in which it reported the replica (index.h).
+  uint32_t life = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  uint8_t on_disk = 0;  // It is no bool, since a list may keep any byte here.
+  // on_disk is not a bool, because ShardList may overlay it with any byte of its heap header.
+  uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
   bool operator==(const ShardReplica&) const = default;
@@ -42,7 +44,7 @@ class ShardList {
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
   size_t heap_bytes() const { return has_heap() ? heap().capacity * sizeof(ShardReplica) : 0; }
 
-  // A replica beyond the 65,535th is left out, which costs no hit.
+  // Appends a replica. Replicas beyond 65,535 are ignored, since the others suffice for a hit.
   void add(ShardReplica replica) {
     const std::span<ShardReplica> before = all();
     if (!has_heap() && before.size() < own_.size()) {
@@ -71,7 +73,8 @@ class ShardList {
   }
 
  private:
-  static constexpr uint32_t kOnHeap = UINT32_MAX - 1;  // in place of the second replica's life
+  // This value in the second inline replica's incarnation marks a list that is stored on the heap.
+  static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;
     uint32_t mark;

@@ -40,7 +40,7 @@ std::vector<std::string> Tenancy::end_idle(
     space.idle_since = now;
     ended.push_back(digest);
   }
-  lock.unlock();  // The members' lock keeps new clients and reports out.
+  lock.unlock();  // Unlocking is safe, because Members::lock() keeps new clients and reports out.
   std::erase_if(ended, may_be_held);
   lock.lock();
   for (const std::string& digest : ended) {
@@ -78,7 +78,7 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses
   if (uses.empty()) return;
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUse& use : uses) {
-    // A node that joins also reports the namespaces that have ended.
+    // A joining node also reports empty namespaces, which must not revive those that have expired.
     if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;

@@ -1,5 +1,5 @@
-// What the namespaces and tenants of a cluster use, summed from the nodes' reports; and the quotas.
-// Threads: any.
+// Tenancy sums the usage of each namespace and tenant from the nodes' reports, and holds the
+// tenants' quotas. Any thread may call it.
 #pragma once
 
 #include <functional>
@@ -19,14 +19,15 @@ namespace kvstore {
 
 class Tenancy {
  public:
-  // A namespace does not end while a client's session has its handle.
+  // A namespace does not expire while a client's session holds its Handle.
   using Handle = std::shared_ptr<std::monostate>;
   Handle open(const std::string& digest, const wire::Label& label);
 
-  bool has(const std::string& digest) const;  // The namespace has not ended.
+  // Returns true if the namespace is known and has not expired.
+  bool has(const std::string& digest) const;
 
-  // REQUIRES (these three): the members' lock is held.
-  // Ends the namespaces that have had no blocks and no clients for a while, and returns them.
+  // Expires and returns the namespaces that have had no blocks and no clients for a while.
+  // REQUIRES: Members::lock() is held for this method and the next two.
   std::vector<std::string> end_idle(const MemberTable& members,
                                     const std::function<bool(const std::string&)>& may_be_held,
                                     Nanos now);
@@ -34,11 +35,11 @@ class Tenancy {
   void set_counted(Member& member, bool counted);
 
   void set_quotas(std::vector<wire::Quota> quotas);
-  // With what each tenant uses; none before set_quotas().
+  // Returns the quotas with each tenant's current usage, or nullopt before set_quotas().
   std::optional<std::vector<wire::Quota>> quotas() const;
-  uint64_t capacity_bytes() const;  // of the nodes that count
+  uint64_t capacity_bytes() const;  // Returns the total DRAM capacity of the responsive nodes.
 
-  // The bytes that were read and put include those of nodes that have gone.
+  // Returns each namespace's usage. The read and put totals include nodes that have since left.
   std::vector<wire::NamespaceUse> list() const;
 
  private:
@@ -47,12 +48,13 @@ class Tenancy {
     Handle handle = std::make_shared<std::monostate>();
     Nanos idle_since = kNever;
   };
-  // REQUIRES (all): mutex_ held.
-  Space* find(const std::string& digest, const wire::Label& label);  // null: there are too many
+  // REQUIRES: mutex_ is held for both methods below.
+  // find() creates the namespace if needed, and returns null if the table is full.
+  Space* find(const std::string& digest, const wire::Label& label);
   void count(const wire::NamespaceUse& use, bool adds);
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::map<std::string, Space> spaces_;
   std::map<std::string, wire::Use> tenants_;
   uint64_t capacity_bytes_ = 0;
