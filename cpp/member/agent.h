@@ -1,11 +1,11 @@
-// A node's part in its cluster, as step machines. They decide, and read no clock or socket: messages
-// and `now` go in, and messages come out. membership.h runs them on threads, and a simulation on
-// virtual time.
-//   reporter.h     the reports to one master
-//   orders.h       which master leads, its surveys and its orders
-//   pulls.h        the copies from other nodes
-//   restoration.h  the start with restored blocks, and removals that the node has missed
-// Threads: any.
+// Agent holds the state machines that make a node a member of a cluster. They use no clock or
+// socket: messages and `now` go in, and messages come out. membership.h runs them on threads, and
+// the simulation runs them on virtual time.
+//   reporter.h     reports the node's blocks to one master
+//   orders.h       tracks the leader, and takes its replica scans and copy orders
+//   pulls.h        copies blocks from other nodes
+//   restoration.h  serves restored blocks after a restart, and applies missed removals
+// Any thread may call an Agent.
 #pragma once
 
 #include "member/match_relay.h"
@@ -21,20 +21,21 @@ struct AgentOptions {
   std::shared_ptr<Node> node;
   uint64_t epoch = 0;
   std::string host;
-  std::vector<std::string> paths{};  // the addresses of the node's server, if it has several
-  uint64_t copy_rate = 0;            // in bytes a second; zero has no bound
-  double hot_fraction = 0;           // of the pool that hot copies may take
+  std::vector<std::string> paths{};  // `paths` lists the node's addresses, if it has several.
+  uint64_t copy_rate = 0;            // The limit is in bytes per second, and zero means unlimited.
+  double hot_fraction = 0;           // Replicas of hot blocks may fill this fraction of the pool.
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
-  std::function<void()> on_reported{};  // It follows each round that somebody waits for.
+  // on_reported is called after each round of reports that a request is waiting for.
+  std::function<void()> on_reported{};
   std::string release{};
-  // The node's owner keeps this count of wire::Report up to date.
+  // The node's owner stores here how many SSD folders are on full file systems, for the reports.
   std::shared_ptr<std::atomic<uint32_t>> disks_full = std::make_shared<std::atomic<uint32_t>>();
 };
 
 class Agent {
  public:
-  // `on_work` is called when there are new pulls or chores.
+  // `on_work` is called when new pulls are queued or do_chores() has work.
   Agent(AgentOptions given, std::function<void()> on_work, Nanos now)
       : options(std::move(given)),
         node(*options.node),
@@ -50,20 +51,22 @@ class Agent {
   Agent(const Agent&) = delete;
   Agent& operator=(const Agent&) = delete;
 
-  // Does what takes too long for a reporter, which puts wait for. Returns when to call it again.
+  // Does slow background work, which must stay off the reporter threads because puts wait for
+  // those. Returns when to call it again.
   Nanos do_chores(Nanos now) {
     const Nanos next = restoration.advance(now);
     orders.list_blocks(now);
     return next;
   }
-  // Says why the node should not count as ready yet, or nothing.
+  // Returns why the node is not ready, or an empty string if it is.
   const char* why_unready() {
     if (node.report_rounds().num_answering() == 0) return "the master does not answer";
     if (!restoration.is_reported()) return "it does not serve its restored blocks yet";
     return node.replication().draining() ? "draining" : "";
   }
-  // Removes the blocks that an operator's drain has moved, which would come back from the SSD as
-  // duplicates. Returns whether any block outlives this process. REQUIRES: no server uses the node.
+  // Removes the blocks that an operator's drain has moved, so that a restart does not restore
+  // duplicates from the SSD. Returns whether any block may outlive this process.
+  // REQUIRES: no server uses the node.
   bool prepare_stop(Nanos now);
 
   const AgentOptions options;

@@ -1,4 +1,4 @@
-// Writes an event to the node's log.
+// LogEvent is the callback that writes a structured event to the node's log.
 #pragma once
 
 #include <functional>

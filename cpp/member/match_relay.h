@@ -1,6 +1,7 @@
-// Carries one master's match counts to a node's other masters (master/other_masters.h), and the
-// standbys' prompts to the leader (master/eviction_planner.h).
-// Threads: any; each master is named by its index below kMastersMax.
+// MatchRelay forwards data between masters, which do not connect to each other. It passes each
+// master's match counts to the others (master/other_masters.h), and the standbys' prompts to the
+// leader (master/eviction_planner.h).
+// All methods are thread-safe. A master is identified by an index below kMastersMax.
 #pragma once
 
 #include <array>
@@ -25,7 +26,8 @@ class MatchRelay {
       if (to != from) waiting_[to][from] = {shared, now};
     }
   }
-  // What has waited for long is dropped: its master may have ended, or may now be the receiver.
+  // Returns the counts queued for master `to`. Stale counts are dropped, because their sender may
+  // have exited, or may have reconnected under the index `to`.
   std::vector<wire::MasterMatches> take(size_t to, Nanos now) {
     std::vector<wire::MasterMatches> all;
     const std::lock_guard lock(mutex_);
@@ -38,7 +40,8 @@ class MatchRelay {
     return all;
   }
 
-  // The queue is bounded. While there is no leader, it drops the oldest prompts.
+  // Queues prompts for the leader. If the queue overflows, as without a leader, the oldest are
+  // dropped.
   void add_prompts(std::vector<wire::Prompt> prompts) {
     const std::lock_guard lock(mutex_);
     for (wire::Prompt& prompt : prompts)
@@ -62,10 +65,10 @@ class MatchRelay {
     Nanos since = 0;
   };
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::array<std::array<Waiting, kMastersMax>, kMastersMax> waiting_;
   std::deque<wire::Prompt> prompts_;
-  size_t num_keys_ = 0;  // and one for each prompt
+  size_t num_keys_ = 0;  // The count covers the queued keys, plus one for each prompt.
 };
 
 }  // namespace kvstore

@@ -7,7 +7,7 @@
 
 namespace kvstore {
 
-// The connection to one master, and the thread that runs its reporter.
+// A MasterLink owns the connection to one master, and the thread that runs its Reporter.
 class Membership::MasterLink {
  public:
   MasterLink(const Options& options, Agent& agent, size_t index, const Address& master)
@@ -26,7 +26,8 @@ class Membership::MasterLink {
   MasterLink& operator=(const MasterLink&) = delete;
 
   const std::string& name() const { return name_; }
-  // It does not wait. With `stays` it sends a last report; the first call counts.
+  // Asks the thread to stop, without waiting for it. If `stays` has a value, the thread sends a
+  // final report. Only the first call has an effect.
   void end(std::optional<bool> stays) {
     if (stopping_.exchange(true)) return;
     stays_ = stays;
@@ -49,7 +50,8 @@ class Membership::MasterLink {
         link->ask(reporter_.last_report(*stays_, monotonic_now()), &reply,
                   {monotonic_now() + timing.member.leave});
       }
-      // The master has probably closed the connection of a token that is rotated out.
+      // If the token has changed, the master probably hung up for that reason, so reconnect at
+      // once.
       const bool rotated = link != nullptr && options_.token.changes() != token_changes;
       const Nanos again =
           reporter_.on_lost(rotated || ending_.load() ? "" : error, monotonic_now());
@@ -82,7 +84,7 @@ class Membership::MasterLink {
     return error->empty() ? std::move(link) : nullptr;
   }
 
-  // Returns why the connection has ended.
+  // Sends reports until the connection ends, and returns the reason.
   std::string report(Link& link) {
     while (!ending_.load()) {
       const auto report = reporter_.next_report(monotonic_now());
@@ -107,7 +109,7 @@ class Membership::MasterLink {
   const std::string name_;
   Reporter reporter_;
   std::atomic<bool> stopping_{false}, ending_{false};
-  std::optional<bool> stays_;  // It is written before ending_.
+  std::optional<bool> stays_;  // stays_ needs no lock, because it is written before ending_ is set.
   std::thread thread_;
 };
 
@@ -194,8 +196,8 @@ void Membership::follow_names() {
     auto masters = each_master(
         options_.masters, {monotonic_now() + timing.member.master_lookup, &ending_}, &resolved);
     try {
-      if (first || resolved)
-        report_to(std::move(masters));  // A resolver that is down ends nothing.
+      // If DNS resolution fails, keep the current connections.
+      if (first || resolved) report_to(std::move(masters));
     } catch (const std::system_error& no_thread) {
       agent_.options.log("warning", "no thread for a master", {{"why", no_thread.what()}});
     }

@@ -1,6 +1,6 @@
-// The threads, sockets and clock around a node's step machines (agent.h).
-// Threads: one for each master, one for pulls, one for chores, and one that follows the addresses
-//   that the masters' names have.
+// Membership runs a node's cluster state machines (agent.h) with real threads, sockets and time. It
+// owns one thread per master, one for pulling blocks, one for slow background work, and one that
+// periodically resolves the masters' host names.
 #pragma once
 
 #include <array>
@@ -17,18 +17,20 @@ class Membership {
   struct Options {
     std::vector<Address> masters;
     Token token;
-    std::vector<Address> listen;  // as bound
-    std::string advertise;        // If it is empty, one of `listen` is chosen at each join.
-    Fabrics nics{};               // of the node's server
+    std::vector<Address> listen;  // The node's server is bound to these addresses.
+    std::string advertise;  // If `advertise` is empty, each join picks an address from `listen`.
+    Fabrics nics{};         // Pulls share these RDMA NICs with the node's server.
   };
   Membership(Options options, AgentOptions agent);
-  ~Membership();  // It tells the masters that the node stops. REQUIRES: its server has stopped.
+  // Reports to the masters that the node is stopping. REQUIRES: the node's server has stopped.
+  ~Membership();
   Membership(const Membership&) = delete;
   Membership& operator=(const Membership&) = delete;
 
   const char* why_unready() { return agent_.why_unready(); }
   std::vector<size_t> outdated_disks() const { return agent_.restoration.outdated_disks(); }
-  // Moves what only this node has in memory to other nodes.
+  // Has other nodes copy the DRAM blocks that would be under-replicated without this node, and
+  // waits for that until `deadline`.
   wire::DrainProgress drain(Nanos deadline);
 
  private:
@@ -38,16 +40,18 @@ class Membership {
   void pull();
   void do_chores();
   void wake();
-  void sleep(Nanos until, uint64_t* wakes_seen);  // or until wake(), if that is given
+  // Sleeps until the deadline or shutdown. If `wakes_seen` is not null, wake() also ends the sleep.
+  void sleep(Nanos until, uint64_t* wakes_seen);
   void stop_threads();
 
   const Options options_;
   Agent agent_;
   std::atomic<bool> ending_{false};
-  std::array<std::unique_ptr<MasterLink>, kMastersMax> links_;  // of the names' thread
+  // While the threads run, only the follow_names() thread uses links_.
+  std::array<std::unique_ptr<MasterLink>, kMastersMax> links_;
   bool warned_too_many_ = false;
   std::mutex mutex_;
-  uint64_t wakes_ = 0;  // guarded by mutex_
+  uint64_t wakes_ = 0;  // mutex_ guards this field.
   std::condition_variable woken_;
   std::vector<std::thread> threads_;
 };

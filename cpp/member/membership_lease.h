@@ -1,9 +1,9 @@
-// Until when a node can be sure that it is still a member, so that no upsert has gone on without it
-// (values/upsert_counter.h).
+// MembershipLease tracks until when a node can be sure that it is still a member, and so has missed
+// no upsert (values/upsert_counter.h). The masters' replies renew the lease.
 //
-// One master's reply is enough if that master knows the namespaces' versions. A master without etcd
-// may be cut off together with this node, so then every master has to reply.
-// Threads: any.
+// One reply is enough if its master knows the current namespace versions. A master without etcd may
+// be cut off together with this node, so in that case every master has to reply.
+// All methods are thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -17,7 +17,7 @@ namespace kvstore {
 
 class MembershipLease {
  public:
-  // `master` is a reporter's index.
+  // Adds a master whose replies the lease depends on. `master` is the index of its Reporter.
   void expect(Node& node, size_t master) {
     const std::lock_guard lock(mutex_);
     by_master_.try_emplace(master, 0);
@@ -35,7 +35,7 @@ class MembershipLease {
   }
 
  private:
-  // REQUIRES: mutex_, and at least one master.
+  // REQUIRES: mutex_ is held, and by_master_ is not empty.
   void publish(Node& node) const {
     Nanos by_all = kNever;
     for (const auto& [master, until] : by_master_) by_all = std::min(by_all, until);

@@ -49,11 +49,12 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
       order.source = source->text();
   }
   const std::lock_guard lock(mutex_);
-  reported.leads = reported.leads && version >= 2;  // A master of wire 1 gives no orders.
+  // A master of wire version 1 orders no copies, so it is never treated as the leader.
+  reported.leads = reported.leads && version >= 2;
   terms_[master] = reported.term;
   if (leader_ && term_ < reported.term) follow(std::nullopt, 0);
   const bool leads = reported.leads && reported.term == std::ranges::max(terms_);
-  // Masters without etcd all lead in term 0; the first of them stays.
+  // Masters without etcd all claim to lead in term 0, so the node stays with the first to reply.
   if (leads && !leader_) follow(master, reported.term);
   if (leads && leader_ == master) {
     ReplicationState& state = node_.replication();
@@ -75,7 +76,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
             {"why",
              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
     }
-    // What a client has asked for is no master's decision, so any master passes it on.
+    // Copies that a client requested need no leader, so they are accepted from any master.
     std::erase_if(orders,
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;
@@ -94,7 +95,7 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.drains_all = drain.scope == Replicas::Scope::kAll;
   delta.hot_room_bytes = pulls_.hot_room_bytes();
   const std::lock_guard lock(mutex_);
-  // While nobody leads, a standby still passes the uses on.
+  // Block accesses go to the leader or, if there is none, to a standby, which also forwards them.
   if (node_.blocks().uses.is_on() && leader_.value_or(master) == master) {
     node_.blocks().uses.take(std::min(node_.load(now).eviction_age, plan_.eviction_age_min), now,
                              &delta);

@@ -1,8 +1,13 @@
-// A node's part in the plan for copies: it answers the leading master's surveys, reports the uses of
-// replicas, and queues its orders. It ignores a master once any other has reported a later term.
+// Orders is the node's counterpart to the master's CopyScheduler. It answers the leader's replica
+// scans, reports block accesses, and queues the leader's copy orders.
 //
-// Threads: any; each master, named by its index below kMastersMax, has a reporter. No clock or
-//   socket in here: `now` is an argument.
+// Terms fence off a deposed leader:
+//   1. The node follows master A, which leads in term 4.
+//   2. Master B replies with term 5, so the node drops A's scan and queued orders.
+//   3. A still claims to lead. The node refuses its orders, except copies that clients requested.
+//
+// All methods are thread-safe. A master is identified by its Reporter's index, which is below
+// kMastersMax. The class uses no clock or socket: callers pass `now`.
 #pragma once
 
 #include <array>
@@ -21,26 +26,32 @@ class Orders {
   Orders(Node& node, Pulls& pulls, LogEvent log)
       : node_(node), pulls_(pulls), log_(std::move(log)) {}
 
-  bool on_connect(size_t master, uint64_t epoch);  // False if another address reaches it already.
+  // Returns false if the node is already connected to this master by another address.
+  bool on_connect(size_t master, uint64_t epoch);
   void on_disconnect(size_t master);
 
-  wire::CopyDelta delta(size_t master, Nanos now);  // Only the leader gets all of it.
-  // `drain` is the number that the report had. It returns true if there are new pulls or chores.
+  // Returns the replication part of the next report. Standby masters get only some of its fields.
+  wire::CopyDelta delta(size_t master, Nanos now);
+  // Applies a master's reply, and returns true if there are new pulls or a scan to prepare. `drain`
+  // is the drain number that the report carried.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
-  bool follows(size_t master) const;         // It is the leader.
-  bool busy(size_t master) const;            // The leader wants frequent reports.
-  bool offering(size_t master) const;        // It wants the next offers at once.
-  uint64_t under_replicated_blocks() const;  // of this node, as the leader has counted them
+  bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
+  bool busy(size_t master) const;     // Returns true if `master` leads and wants frequent reports.
+  // Returns true if `master` leads and wants the next batch of its replica scan immediately.
+  bool offering(size_t master) const;
+  // Returns how many under-replicated blocks the leader has counted at this node.
+  uint64_t under_replicated_blocks() const;
 
-  void list_blocks(Nanos now);  // if a survey waits for that; it takes long for a large node
+  // Lists the node's blocks if a new replica scan needs them. This is slow on a large node.
+  void list_blocks(Nanos now);
 
-  // Returns the progress of a stop's drain, and whether to go on waiting: a leader answers, or may
-  // yet be elected.
+  // Returns the progress of the drain at shutdown, and whether to keep waiting. Waiting is useful
+  // while a leader runs the drain, or while one may still be elected.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:
-  // REQUIRES (both): mutex_ held.
+  // REQUIRES: mutex_ is held for both methods below.
   void follow(std::optional<size_t> leader, uint64_t term);
   void unfollow(size_t master);
 
@@ -48,15 +59,18 @@ class Orders {
   Pulls& pulls_;
   const LogEvent log_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::array<uint64_t, kMastersMax> epochs_{};
-  std::array<uint64_t, kMastersMax> terms_{};  // the last that each master knew of
+  std::array<uint64_t, kMastersMax> terms_{};  // terms_ has the latest term from each master.
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  uint64_t num_leaders_ = 0;              // Each numbers its orders and surveys from the start.
-  Nanos replied_at_ = 0;                  // the leader
-  wire::CopyInstructions plan_;           // the last one, without its orders
-  uint64_t under_replicated_blocks_ = 0;  // The last leader's count stands while nobody leads.
+  // Changes of leader are counted, because two leaders may use the same order and scan numbers.
+  uint64_t num_leaders_ = 0;
+  Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
+  // The leader's latest instructions are kept here, without their orders.
+  wire::CopyInstructions plan_;
+  // The previous leader's count is kept while there is no leader.
+  uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;
 };
 

@@ -11,17 +11,20 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kLinksMax = 32;
-constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;  // They are checked while in the cache.
+// Payloads are received in chunks of this size, so that they are checksummed while in the CPU
+// cache.
+constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;
 constexpr size_t kReceivePieces = 512;
 
-// Receives a payload into pieces of memory, many with one system call, and checks their parts.
+// Scatters a payload into memory, many ranges per system call, and verifies each part's checksum.
 class PayloadReceiver {
  public:
-  using Fill = std::function<Io(std::span<iovec>)>;  // with the payload's next bytes
+  // A Fill reads the payload's next bytes into the given ranges.
+  using Fill = std::function<Io(std::span<iovec>)>;
   PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
       : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
-  // `part` is set on the piece that ends one.
+  // Queues a destination range. If the range ends a checksummed part, `part` is that part's index.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
     while (!memory.empty() && ok_) {
       const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
@@ -40,7 +43,8 @@ class PayloadReceiver {
       receive({&piece, 1});
     }
   }
-  bool flush() {  // Returns whether everything so far has come.
+  // Receives and checksums the queued ranges. Returns false if any receive has failed so far.
+  bool flush() {
     std::vector<iovec> vectors;
     vectors.reserve(pieces_.size());
     for (const Piece& piece : pieces_)
@@ -75,7 +79,9 @@ class PayloadReceiver {
   bool ok_ = true;
 };
 
-// Takes the reads that fill these pieces off the front of the extents, which are long enough.
+// Returns the RDMA reads that fill `pieces`, and consumes their sources from the front of
+// `extents`.
+// REQUIRES: the extents have at least as many bytes as the pieces.
 std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
   std::vector<RemoteMemory::Piece> reads;
   while (!(pieces = skip_front(pieces, 0)).empty()) {
@@ -89,8 +95,8 @@ std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<
   return reads;
 }
 
-// A copy takes the NIC that a client on this host would take to that address. A second round
-// takes the kernel's routes.
+// Chooses the local NIC for a pull as a client on this host would. Once every address of the source
+// has failed that way, the choice is left to the kernel's routing.
 Via via_for(const Pulls::Pull& pull) {
   if (pull.failovers >= pull.order.paths.size()) return {};
   std::vector<Address> addresses;
@@ -128,7 +134,7 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
     return nullptr;
   }
   if (!nics_.empty() && source.link->version() >= 3) {
-    // A source without --ucx or a NIC sends its blocks over TCP.
+    // If the source lacks --ucx or an RDMA NIC, open() returns null and the pull uses TCP.
     source.remote_memory =
         RemoteMemory::open(*source.link, {order.source, nics_, {}, timing.copies.pull, true}, wait,
                            &failure.io, &failure.detail);
@@ -159,12 +165,12 @@ void Puller::run(Pulls::Pull pull) {
   if (answered && link->version() >= 3) link->ping();
   Pulls::End end = Pulls::End::kWhole;
   if (answered && !pulled.extents.empty()) {
-    for (const wire::Ping& ping :
-         source->remote_memory->take_updates())  // The next pull shows a failure.
+    // Send errors are ignored here, because the next pull detects a broken connection.
+    for (const wire::Ping& ping : source->remote_memory->take_updates())
       link->say(ping, {monotonic_now() + timing.copies.pull, &ending_});
     if (!whole) end = Pulls::End::kRdmaFailed;
   } else if (!whole) {
-    // A source that is merely silent would be so on every path.
+    // Fail over only for network faults. An unresponsive source would time out on every path.
     const bool path_failed =
         link ? link->has_stalled() : pull.asked_at - began < timing.copies.pull;
     end = path_failed ? Pulls::End::kPathFailed : Pulls::End::kSourceFailed;

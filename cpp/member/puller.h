@@ -1,7 +1,6 @@
-// Moves the bytes of the copies that pulls.h decides on: it asks the source, over TCP or RDMA, and
-// receives straight into the slots.
-// Threads: one at a time.
-// Owns: its connections to sources.
+// Puller does the I/O for the copies that Pulls schedules. It requests blocks from the source node,
+// and receives them directly into their slots over TCP or RDMA.
+// A Puller owns its connections to the sources, and is not thread-safe.
 #pragma once
 
 #include <map>
@@ -13,7 +12,8 @@ namespace kvstore {
 
 class Puller {
  public:
-  // With `nics` it reads by RDMA from sources that offer it. `ending` cancels its waits.
+  // If `nics` is not empty, RDMA is used with sources that offer it. Setting `ending` cancels
+  // waits.
   Puller(Agent& agent, Token token, Fabrics nics, const std::atomic<bool>& ending)
       : agent_(agent), token_(std::move(token)), nics_(std::move(nics)), ending_(ending) {}
 
@@ -23,7 +23,7 @@ class Puller {
  private:
   struct Source {
     std::unique_ptr<Link> link;
-    std::shared_ptr<RemoteMemory> remote_memory;  // It is null without RDMA.
+    std::shared_ptr<RemoteMemory> remote_memory;  // The pointer is null without RDMA.
   };
   Source* source_of(const Pulls::Pull& pull, std::string* error);
   bool receive(Source& source, std::optional<size_t> path, const wire::Pulled& pulled,
@@ -33,7 +33,7 @@ class Puller {
   const Token token_;
   const Fabrics nics_;
   const std::atomic<bool>& ending_;
-  std::map<uint64_t, Source> sources_;  // by epoch
+  std::map<uint64_t, Source> sources_;  // The key is the source node's epoch.
   Nanos warned_at_ = 0;
 };
 

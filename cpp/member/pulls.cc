@@ -6,7 +6,7 @@
 
 namespace kvstore {
 
-// Somebody waits for a hot block or a request, so these go before repairs and drains.
+// Clients are waiting for hot blocks and requested copies, so those go before repairs and drains.
 void Pulls::add(std::vector<wire::Order> orders) {
   const auto can_wait = [](const Pull& pull) {
     return pull.order.reason <= wire::CopyReason::kDrain;
@@ -40,7 +40,8 @@ uint64_t Pulls::hot_room_bytes() const {
 
 void Pulls::finish(const Pull& pull) {
   node_.report_rounds().wake();
-  if (pull.order.id == 0) return;  // No master waits for it.
+  // An order with id 0 came from a standby, which expects no result.
+  if (pull.order.id == 0) return;
   if (!done_.emplace_back(pull.done).failed) done_.back().arrived.clear();
 }
 
@@ -56,8 +57,10 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     Pull pull = std::move(queue_.front());
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
+    // A recently removed key fails the order, so that the master retries after its tombstone
+    // expires.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
-      pull.done.failed = true;  // It is copied once the tombstones are gone.
+      pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
     if (keys.empty() || node_.replication().draining()) {
       finish(pull);
@@ -92,8 +95,9 @@ bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payl
   return bytes == payload_bytes;
 }
 
-// It waits only for what ends by itself: memory still to be populated, and an SSD that is behind.
-// The order has failed only if that wait runs out; a full node may refuse a block for its age.
+// A pull waits for space only while the pool is still being populated or SSD writes are backlogged.
+// The order fails only if that wait times out. It is not a failure if a full node refuses a block
+// for being too old.
 Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
@@ -104,7 +108,8 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
     pull.room_bytes -= block.length;
     return {std::move(taken)};
   }
-  if (!later && !room_comes()) return {};  // Its own evictions may have put the SSD behind.
+  // Check again, because the evictions in reserve() may have just caused an SSD backlog.
+  if (!later && !room_comes()) return {};
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.lost_blocks = true;
   return {};
@@ -120,7 +125,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // A tombstone has refused it. A repair tries again when that is gone, but a drain cannot wait so long.
+  // kMiss means that a recent removal's tombstone refused the block. A repair retries until the
+  // tombstone expires, but a drain cannot wait that long.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
@@ -146,15 +152,15 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);
   }
-  // Each address is tried by its own NIC, and then by the kernel's route.
+  // Each address is tried twice: first through its matching NIC, then by the kernel's route.
   const bool fails_over = end == End::kPathFailed && pull.has_other_paths() &&
                           ++pull.failovers < 2 * pull.order.paths.size();
   if (fails_over) ++path_turn_;
   const uint64_t source = pull.order.epoch;
   queue_.push_front(std::move(pull));
-  // After a failed RDMA read, the next try takes another NIC, or TCP.
+  // After a failed RDMA read, the retry uses another NIC or TCP.
   if (end == End::kWhole || end == End::kRdmaFailed || fails_over) return;
-  // The other orders from this source would each wait for it in vain.
+  // Fail all queued orders from this source, since each would otherwise wait for its own timeout.
   const auto failed = std::ranges::stable_partition(
       queue_, [&](const Pull& other) { return other.order.epoch != source; });
   for (Pull& other : failed) {

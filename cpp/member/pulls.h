@@ -1,8 +1,11 @@
-// The copies that a master has ordered to this node, as a step machine. puller.h moves the bytes.
+// Pulls is the state machine for the blocks that a master has ordered this node to copy from other
+// nodes. Its caller (puller.h) does the I/O:
+//   1. next() returns a pull, and the caller requests its keys from the source.
+//   2. For each block, the caller calls take_slot(), receives the bytes, and calls commit().
+//   3. end() finishes the order, or requeues its remaining keys.
 //
-//   next() → the caller asks the source → take_slot() and commit() for each block → end()
-//
-// Threads: any, but one pull at a time. No clock or socket in here: `now` is an argument.
+// Any thread may call the class, but only one pull may run at a time. It uses no clock or socket:
+// callers pass `now`.
 #pragma once
 
 #include <deque>
@@ -19,29 +22,29 @@ class Pulls {
   Pulls(Node& node, double hot_fraction) : node_(node), hot_fraction_(hot_fraction) {}
 
   void add(std::vector<wire::Order> orders);
-  void forget();  // The master that gave the orders is gone.
-  // The blocks of these orders are in the table by now, so the next report has them.
+  void forget();  // Drops all orders and results when the leader changes.
+  // Returns the finished orders. Their blocks are committed, so the next report includes them.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 
-  // One request to the source of an order.
+  // A Pull is one request to the source node of a copy order.
   struct Pull {
-    wire::Order order;  // Its keys are those that are left.
+    wire::Order order;  // order.keys holds only the keys that remain to be copied.
     wire::OrderDone done;
-    size_t failovers = 0;  // since its last progress
+    size_t failovers = 0;  // The count of failovers is reset by each successful pull.
     uint64_t generation = 0;
-    std::string address{};  // to ask at
+    std::string address{};  // The request goes to this address of the source.
     uint64_t bytes_max = 0, room_bytes = 0;
     Nanos asked_at = 0;
-    bool lost_blocks = false;  // Another try may bring them.
+    bool lost_blocks = false;  // The flag is set if some blocks failed, but a retry may succeed.
     bool has_other_paths() const { return order.paths.size() > 1; }
   };
-  Nanos due() const;  // of the next pull; kNever without one
+  Nanos due() const;  // Returns when the next pull may start, or kNever if none is queued.
   std::optional<Pull> next(Nanos now);
   static bool is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes);
   struct Slot {
-    std::optional<Pool::Taken> taken;  // Without one the block is skipped.
-    bool later = false;                // Room is coming, so the caller asks again.
+    std::optional<Pool::Taken> taken;  // If no slot was taken, the caller skips the block.
+    bool later = false;  // If set, space will soon be free, and the caller should retry.
   };
   Slot take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now);
   void commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool intact, Nanos now);
@@ -49,17 +52,19 @@ class Pulls {
   void end(Pull pull, End end, const wire::Pulled& pulled, Nanos now);
 
  private:
-  void finish(const Pull& pull);  // REQUIRES: mutex_ held.
+  void finish(const Pull& pull);  // REQUIRES: mutex_ is held.
 
   Node& node_;
   const double hot_fraction_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  uint64_t generation_ = 0;                  // It grows with each forget().
-  size_t path_turn_ = random_id().low >> 1;  // among a source's addresses
-  Nanos paused_until_ = 0;                   // for the copy rate
+  // forget() increments the generation, so that end() ignores a pull from before it.
+  uint64_t generation_ = 0;
+  // This counter selects one of a source's addresses, and advances with each failover.
+  size_t path_turn_ = random_id().low >> 1;
+  Nanos paused_until_ = 0;  // Pulls pause until this time to respect the copy rate limit.
 };
 
 }  // namespace kvstore

@@ -1,5 +1,6 @@
-// A node's side of a survey: its blocks, youngest first, offered to the master a batch at a time.
-// Threads: one at a time. No clock in here: `now` is an argument.
+// ReplicaScan sends a list of the node's blocks to the master in batches, most recently used first,
+// so that the master can find the under-replicated ones.
+// The class is not thread-safe, and reads no clock: callers pass `now`.
 #pragma once
 
 #include <cstdint>
@@ -18,7 +19,7 @@ class ReplicaScan {
 
   uint64_t number() const { return number_; }
 
-  // Adds the next batch to a report, if the master wants one of this survey.
+  // Adds the next batch of blocks to a report, if the master has asked for more of this scan.
   void offer(const wire::CopyInstructions& plan, Nanos now, wire::CopyDelta* delta) {
     if (number_ == 0 || plan.scan != number_ || !plan.wants_offers) return;
     delta->scan = number_;
@@ -26,7 +27,7 @@ class ReplicaScan {
     for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
                              (plan.counts || bytes < kBatchBytes);) {
       wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
-      if (next.age > 0) next.age += now - began_;  // A pinned block has no age.
+      if (next.age > 0) next.age += now - began_;  // A pinned block's age stays zero.
       bytes += next.bytes;
     }
     delta->scan_ends = next_ == offers_.size();
@@ -45,7 +46,8 @@ class ReplicaScan {
   uint64_t number_ = 0;
   std::vector<wire::Offer> offers_;
   Nanos began_ = 0;
-  size_t last_ = 0, next_ = 0;  // where the last batch began, and the next one does
+  // These indices into offers_ mark the starts of the previous batch and the next one.
+  size_t last_ = 0, next_ = 0;
 };
 
 }  // namespace kvstore

@@ -9,9 +9,10 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBurstShare = 64;
-constexpr size_t kKeysInMessage = 16384;  // A master's thread answers no match while it takes them.
+// Reports are kept small, because the master's thread answers no match while it applies one.
+constexpr size_t kKeysInMessage = 16384;
 
-// Cuts the reports into messages of a bounded size. A stripe's resync may take several.
+// Splits the changes into messages of bounded size. One stripe's resync may span several messages.
 std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
   std::deque<wire::Report> messages(1);
   messages.back().stripes.reserve(reports.size());
@@ -109,11 +110,12 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
   return "";
 }
 
-// The master's other addresses are tried at once, each one time.
+// After a working connection is lost, each other address of the master is tried once without delay.
 Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
-    agent_.options.on_reported();  // The other masters may have acknowledged the round.
+    // Wake the waiting puts, because the remaining masters may have acknowledged their reports.
+    agent_.options.on_reported();
     node_.blocks().change_log.resync(index_);
   }
   agent_.orders.on_disconnect(index_);
@@ -152,7 +154,8 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   return report;
 }
 
-// A master before wire 4 plans for DRAM alone.
+// Returns whether the node accepts this master's eviction hints. A node with an SSD tier needs a
+// master of wire version 4 or later, since older masters plan only for DRAM.
 bool Reporter::takes_plans() const {
   return node_.blocks().planned.on() && (node_.tier() == nullptr || connection_.version >= 4);
 }
@@ -164,11 +167,12 @@ Nanos Reporter::pause() const {
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
-  // An order is done only once its blocks are reported, so the delta is taken first and sent last.
+  // The master must see a copied block before it sees that the order is done. The delta with the
+  // finished orders is therefore taken before the block changes, and sent after them.
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // The round after the last restored block's is the first to say that all are reported.
+  // `restoring` is reported for one extra round, so that the master has all restored blocks first.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -210,7 +214,7 @@ std::vector<uint64_t> Reporter::take_durable_removals() {
   return applied;
 }
 
-// Returns true if the master needs a report although no block has come or gone.
+// Returns true if the master needs a report even though no block was added or removed.
 bool Reporter::is_report_due(Nanos now) const {
   const wire::CopyDelta& delta = connection_.delta;
   const Nanos interval =
@@ -255,7 +259,8 @@ void Reporter::describe(wire::Report* report, Nanos now) const {
 wire::Report Reporter::last_report(bool stays, Nanos now) {
   wire::Report last;
   describe(&last, now);
-  last.counts.used_bytes = last.counts.blocks = last.counts.disk_bytes = 0;  // It serves none.
+  // A stopping node serves no blocks, so it reports no usage.
+  last.counts.used_bytes = last.counts.blocks = last.counts.disk_bytes = 0;
   last.copies.drain = drain_reported_;
   last.copies.drains_all = node_.replication().drain().scope == Replicas::Scope::kAll;
   last.restart.away_for = node_.away_for();
@@ -275,14 +280,17 @@ void Reporter::count(Nanos now) {
     counts_.disk_bytes = tier_.bytes;
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
-  } else if (node_.keeps_pool()) {  // To clients of every version it is a disk of no size.
+  } else if (node_.keeps_pool()) {
+    // A preserved pool is reported as an empty disk, so that clients of every version know that the
+    // node's blocks can survive a restart.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// A pin waits for the cluster's sums, or a burst has filled a share of this node.
+// Returns true if usage must be reported now: a pin is waiting for the cluster's quota totals, or
+// puts have filled 1/kBurstShare of the pool since the last usage report.
 bool Reporter::uses_are_urgent() {
   const uint64_t wanted = node_.report_rounds().uses_wanted();
   const uint64_t committed =
@@ -322,7 +330,7 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   Revocations& revocations = *agent_.options.revocations;
   revocations.merge(reply.revocations);
   sent.revocations_seen = reply.revocations_seen;
-  // A master before wire 3 cannot revoke, so there is nothing to wait for.
+  // A master before wire version 3 cannot revoke tokens, so do not wait for its revocation list.
   if (sent.version < 3 || sent.revocations_seen != 0) revocations.set_known(true);
   if (reply.matches.master != 0) agent_.matches.add(index_, std::exchange(reply.matches, {}), now);
   if (!reply.prompts.empty()) agent_.matches.add_prompts(std::move(reply.prompts));

@@ -1,10 +1,12 @@
-// Reports a node's blocks to one master, and applies its replies. It is a step machine:
+// Reporter is the state machine that reports a node's blocks to one master and applies the replies.
+// Its caller does the I/O:
+//   1. Connect to dial(), and send the Join from on_connected().
+//   2. Pass the master's answer to on_joined().
+//   3. Repeatedly send next_report(), and pass the reply to on_reply().
+//   4. After any failure, call on_lost() and start again.
+// The first *round* of reports after a join lists all blocks, and later rounds list the changes.
 //
-//   dial() → on_connected() → on_joined() → next_report() → on_reply() → next_report() ...
-//   on_lost(), after any of these → dial() ...
-//
-// After each join it sends all blocks, and then the changes round after round.
-// Threads: one. No clock or socket in here: `now` is an argument.
+// The class is not thread-safe. It uses no clock or socket: callers pass `now`.
 #pragma once
 
 #include <deque>
@@ -16,7 +18,7 @@ namespace kvstore {
 
 class Reporter {
  public:
-  // `index` is below kMastersMax, and no other reporter's.
+  // REQUIRES: `index` is below kMastersMax, and unique among the node's reporters.
   Reporter(Agent& agent, size_t index, Address master);
   ~Reporter() { agent_.lease.drop(index_); }
   Reporter(const Reporter&) = delete;
@@ -24,37 +26,40 @@ class Reporter {
 
   const Address& dial() const { return addresses_[turn_ % addresses_.size()]; }
   bool has_other_addresses() const { return addresses_.size() > 1; }
-  // Returns nothing if another reporter serves this master.
+  // Returns the Join to send, or nullopt if another reporter is already connected to this master.
   std::optional<wire::Join> on_connected(uint64_t master_epoch, uint16_t version,
                                          Advertised advertised, Nanos now);
-  // Returns why the master has not let the node in, or nothing.
+  // Returns why the master refused the node, or an empty string if the node has joined.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 
-  // Returns nothing when the round is over. The next one is due after pause(), or when somebody
-  // waits for it (node/report.h).
+  // Returns the next report, or nullopt at the end of a round. The next round is due after pause(),
+  // or as soon as a request waits for it (node/report.h).
   std::optional<wire::Report> next_report(Nanos now);
-  bool on_reply(wire::Reported reply, Nanos now);  // False: the master does not know this node.
+  // Applies a reply. Returns false if the master does not know this node, which must then rejoin.
+  bool on_reply(wire::Reported reply, Nanos now);
   Nanos pause() const;
 
-  // Returns when to dial again. An empty error is not logged.
+  // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
   Nanos on_lost(const std::string& error, Nanos now);
-  // A node that `stays` remains a member, with no blocks, since it may bring them back.
+  // Returns the report to send at shutdown. With `stays`, the node remains a member with no indexed
+  // blocks, because a restart may bring its blocks back.
   wire::Report last_report(bool stays, Nanos now);
 
  private:
-  // What one connection has been sent.
+  // Connection holds the reporting state that is reset when the connection is lost.
   struct Connection {
-    uint32_t number = 0;  // of this node there; zero until it has joined
+    uint32_t number = 0;  // The master assigns this node number. It is zero before the join.
     uint16_t version = 0;
     std::optional<uint64_t> round;
-    std::deque<wire::Report> unsent;  // of that round
-    bool resyncs = false;             // The round goes on after them.
-    wire::CopyDelta delta;            // for its last report
+    std::deque<wire::Report> unsent;  // These reports remain to be sent in the current round.
+    bool resyncs = false;   // If set, a resync continues the round after `unsent` is empty.
+    wire::CopyDelta delta;  // The delta is sent with the round's last report.
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;
     std::vector<wire::NamespaceUse> uses_reported;
-    std::vector<uint64_t> unacknowledged;  // the names of missed removals
+    // These ids identify the missed removals that the node has yet to acknowledge.
+    std::vector<uint64_t> unacknowledged;
   };
   bool takes_plans() const;
   void begin_round(Nanos now);
@@ -71,7 +76,8 @@ class Reporter {
   Agent& agent_;
   Node& node_;
   const size_t index_;
-  std::vector<Address> addresses_;  // the one that was given, and then those that the master names
+  // The configured address comes first, followed by those that the master advertises.
+  std::vector<Address> addresses_;
   size_t turn_ = 0, failovers_left_ = 0;
   Connection connection_;
   Advertised advertised_;
@@ -81,7 +87,7 @@ class Reporter {
   uint32_t drain_reported_ = 0;
   bool was_restoring_ = true;
   uint64_t uses_wanted_ = 0, committed_reported_ = 0;
-  std::string logged_;  // the last error
+  std::string logged_;  // The last logged error is kept to suppress repeats.
   Nanos logged_at_ = 0;
 };
 

@@ -23,12 +23,13 @@ Restoration::Restoration(Node& node, LogEvent log, Nanos now)
 
 bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   if (missed.empty()) return false;
-  const std::lock_guard lock(mutex_);  // Another master's reporter goes on only afterwards.
+  // Hold the lock throughout, so that another master's reporter cannot skip a half-applied removal.
+  const std::lock_guard lock(mutex_);
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // An unpin is applied again to the pins that are still to be restored.
+    // Keep an unpin, so that it can be applied again once the persistent pins have been restored.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -41,7 +42,7 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);
-  blocks.clock.next(now);  // It dates the tombstones.
+  blocks.clock.next(now);  // Advance the clock, from which the tombstones take their timestamps.
   for (const BlockKey& key : missed.keys) {
     if (!missed.unpins) node_.warm_restart().note_removal(key, *space);
     missed.unpins ? blocks.table.unkeep(key, *space) : blocks.table.remove(key, *space);
@@ -95,7 +96,8 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
-// While one master has the node as a member, another that lacks its record is only late.
+// The membership id is omitted if any master has confirmed the node recently. A master that lacks
+// the node's record is then merely lagging, and must not make the node drop its blocks.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
@@ -116,8 +118,8 @@ bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
     return !caught_up_.load() && outdated_disks().empty() && !caught_up_.exchange(true);
   if (caught_up_.load() || !node_.is_restoring()) return false;
   const std::lock_guard lock(mutex_);
-  if (warned_at_ == 0)
-    warned_at_ = now - timing.member.warn_again + timing.etcd.holds;  // A start is quiet.
+  // Delay the first warning, because a short wait is normal at startup.
+  if (warned_at_ == 0) warned_at_ = now - timing.member.warn_again + timing.etcd.holds;
   if (now - warned_at_ < timing.member.warn_again) return false;
   warned_at_ = now;
   log_("warning", node_.tier() != nullptr ? "ssd waits" : "kept pool waits",
@@ -149,8 +151,8 @@ Nanos Restoration::advance(Nanos now) {
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
-  for (wire::Missed& missed : undurable_)
-    missed.unpins = false;  // A later try would end later pins.
+  // Repeat each unpin only once, because a retry could remove pins that were made since.
+  for (wire::Missed& missed : undurable_) missed.unpins = false;
   lock.unlock();
   const Nanos next = has_mark ? now + timing.member.join_again : kNever;
   if (applied.empty()) return next;

@@ -1,10 +1,12 @@
-// A node's start in a cluster with blocks that have outlived the last process, and the removals that
-// it has missed while it was away.
+// Restoration ensures that a node which restarts with old blocks, in a preserved pool or on SSD,
+// serves none that the cluster removed in the meantime:
+//   1. The node holds the restored blocks back, and joins.
+//   2. A master records the node as a member, and sends the clears and removals that it missed.
+//   3. The node applies those, and only then serves and reports the remaining blocks.
+//   4. The node acknowledges each removal once no restart can undo it.
 //
-//   wait for a master to record the node → serve the kept pool and the lower tier → report them
-//
-// A missed removal is applied when it comes, and acknowledged once no restart can undo it.
-// Threads: any, but one at a time in advance(). No clock or socket in here: `now` is an argument.
+// Any thread may call the class, but only one at a time may call advance(). It uses no clock or
+// socket: callers pass `now`.
 #pragma once
 
 #include <set>
@@ -19,22 +21,28 @@ class Restoration {
  public:
   Restoration(Node& node, LogEvent log, Nanos now);
 
-  // These two return true if advance() has work.
+  // Applies removals that the node missed while it was away. Returns true if advance() has work.
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
-  // With `caught_up`, the master has sent every clear and removal that the node has missed.
+  // Returns true if advance() has work. `caught_up` means that the master has sent every clear and
+  // removal that the node has missed.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
-  // It comes before on_reply(), and also returns true if advance() has work.
+  // Records the membership id and stale mark from a reply, and returns true if advance() has work.
+  // Call it before on_reply().
   bool on_registered(const wire::Reported& reply, Nanos now);
-  void describe(wire::Join* join, Nanos now) const;  // It says which roster should know the node.
-  uint64_t stale_mark();     // It is for a report. This process does not apply its own mark.
-  Nanos advance(Nanos now);  // It may take long, and returns when to call it again.
+  // Sets the membership ids in `join`, by which a master detects that it erased the node's record.
+  void describe(wire::Join* join, Nanos now) const;
+  // Returns the id of the stale mark (node/stale_mark.h) to report, or zero. The mark empties the
+  // disks of the node's next process, so this process ignores it when a master sends it back.
+  uint64_t stale_mark();
+  // Does the pending work, which may block on the SSD. Returns when to call it again.
+  Nanos advance(Nanos now);
 
-  // A master has found these disks to be outdated copies, by their ids. The node must stop.
+  // Records the ids of disks that a master has found to be outdated clones. The node must stop.
   void on_outdated(std::span<const uint64_t> disks);
-  std::vector<size_t> outdated_disks() const;  // as indices in Tier::ids()
+  std::vector<size_t> outdated_disks() const;  // Returns indices into Tier::ids().
 
   bool is_durable(uint64_t missed) const;
-  bool is_reported();  // The masters have all blocks that the node has restored.
+  bool is_reported();  // Returns true once all restored blocks have been reported to the masters.
 
  private:
   void apply(const wire::Missed& missed, Nanos now);
@@ -44,11 +52,13 @@ class Restoration {
   const LogEvent log_;
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
-  std::atomic<uint64_t> round_{0};  // the first that has the restored blocks
+  // round_ is the first round of reports that includes the restored blocks.
+  std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
-  std::map<uint64_t, bool> durable_;  // by the names of missed removals
+  // mutex_ guards the fields below.
+  // durable_ maps the id of each applied removal to whether it would survive a crash.
+  std::map<uint64_t, bool> durable_;
   std::vector<wire::Missed> undurable_;
   uint64_t membership_id_ = 0, mark_seen_ = 0;
   Nanos warned_at_ = 0, registered_at_ = 0;
