@@ -11,17 +11,25 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kReadBytes = size_t{256} << 10;     // of heads and small payloads, in one call
-constexpr uint64_t kSinkBytes = uint64_t{1} << 20;   // in one call, and checked while in the cache
-constexpr uint64_t kFlushBytes = uint64_t{4} << 20;  // in one call
-constexpr uint64_t kTurnBytes = uint64_t{8} << 20;   // then it is another connection's turn
-constexpr uint64_t kMessageTurn = uint64_t{64} << 10;  // what a message counts at least
+// One system call reads at most this many bytes of headers, bodies and small payloads.
+constexpr size_t kReadBytes = size_t{256} << 10;
+// Payloads are received in chunks of this size, so that they are checksummed while in the CPU
+// cache.
+constexpr uint64_t kSinkBytes = uint64_t{1} << 20;
+// One system call sends up to about this many payload bytes.
+constexpr uint64_t kFlushBytes = uint64_t{4} << 20;
+// A connection yields to the others in its loop after moving this many bytes.
+constexpr uint64_t kTurnBytes = uint64_t{8} << 20;
+// Each message is charged this much against kTurnBytes, so that small messages also yield.
+constexpr uint64_t kMessageTurn = uint64_t{64} << 10;
 constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
-constexpr size_t kKeptInputBytes = size_t{16} << 10;  // a quiet connection keeps no more
+// An empty input buffer is freed if it is larger than this.
+constexpr size_t kKeptInputBytes = size_t{16} << 10;
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 
-// The requests that stay within their session's namespace. A new one is refused until it is named.
+// Returns true for the requests that a tenant's token may make, which stay within the session's
+// namespace. A new request type is refused for tenants until it is listed here.
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
@@ -48,14 +56,16 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // Only a client that hangs up shows that it has not heard. Another may be reading a view.
+  // Release the last reply's leases only if the client hung up. If the server is closing the
+  // connection, the client may have received the reply and still be reading a zero-copy view.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool logged = over();
-  // A client that severs this connection sends its slice again, so a read must have ended by then.
+  // After a failover the client resends its data. The connection therefore counts as ended only
+  // once any RDMA read into its slots has finished.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -68,8 +78,9 @@ Connection::~Connection() {
   if (ended) parts_.sweep();
 }
 
-// From wire 3 on, a client says so if its token is another; an older one only hangs up. At a unix
-// socket that is usual: clients look there for the nodes of other hosts, which have the same path.
+// Logs a client that hung up during the handshake. Before wire version 3, that is the only sign of
+// a wrong token. On a Unix socket it is normal, because clients try a remote node's socket path
+// locally and may reach a different node.
 void Connection::log_unfinished_handshake() {
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
@@ -113,7 +124,7 @@ bool Connection::idle() const {
 }
 
 void Connection::expect_progress(Nanos now, uint64_t bytes) {
-  if (stage_ != Stage::kReady) return;  // the hello's own deadline stands
+  if (stage_ != Stage::kReady) return;  // The handshake has its own deadline.
   still_ = now + parts_.stall;
   deadline_ = still_ + static_cast<Nanos>(bytes / kSlowestBytesPerSecond) * 1000 * kMillisecond;
 }
@@ -136,7 +147,7 @@ bool Connection::advance(Nanos now) {
     Step step = Step::kOn;
     if (sending_) {
       step = flush(&turn);
-      // What comes next says so by itself: not asked for in vain after every reply.
+      // Let epoll announce the next request, which saves an empty read after every reply.
       if (step == Step::kOn && input_.empty() && !stopping_) return true;
     } else if (again_ != nullptr || slow_) {
       return true;
@@ -184,7 +195,7 @@ void Connection::stop_after_reply(Nanos now) {
   expect_progress(now, 0);
 }
 
-// ---- what comes --------------------------------------------------------------------------------
+// ---- receiving ----------------------------------------------------------------------------------
 
 Connection::Step Connection::receive(uint64_t* turn) {
   thread_local std::vector<uint8_t> scratch(kReadBytes);
@@ -195,7 +206,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  if (!may_fail_over_) unheard_ = nullptr;  // Else these bytes may be a ping.
+  // New input shows that the client got the last reply, unless the input may be a failover Ping.
+  if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
   input_.insert(input_.end(), scratch.begin(),
@@ -203,7 +215,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   return Step::kOn;
 }
 
-// Moved to the front by the next receive() only: many small messages come in one piece.
+// Consumes input. Only the next receive() compacts the buffer, since one read may bring many
+// messages.
 void Connection::use(size_t bytes) {
   used_ += bytes;
   if (used_ < input_.size()) return;
@@ -230,7 +243,7 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   }
   const size_t whole = wire::kHeaderBytes + header_->body_bytes;
   if (waiting().size() < whole) return receive(turn);
-  // There is no refusal, so that a client with a newer token connects again by itself.
+  // Close without a refusal, so that a client that has a newer token reconnects automatically.
   if (token_expired(now)) return Step::kOver;
   wire::FrameHeader header = *header_;
   header.version = version_;
@@ -242,7 +255,8 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   return Step::kOn;
 }
 
-// The payload: what came beside the body is moved, the rest goes straight into the slots.
+// Receives a payload. Bytes that are already buffered are copied, and the rest is read directly
+// into the slots.
 Connection::Step Connection::fill(uint64_t* turn) {
   while (!cursor_->full() && !waiting().empty()) {
     const std::span<uint8_t> target = cursor_->here();
@@ -280,7 +294,7 @@ Connection::Step Connection::fill(uint64_t* turn) {
   return Step::kOn;
 }
 
-// ---- what is said ------------------------------------------------------------------------------
+// ---- the handshake, requests and replies --------------------------------------------------------
 
 void Connection::handle(const wire::FrameHeader& header, std::span<const uint8_t> body, Nanos now) {
   request_ = header.request;
@@ -298,7 +312,7 @@ void Connection::handle(const wire::FrameHeader& header, std::span<const uint8_t
 }
 
 void Connection::handle_hello(std::span<const uint8_t> body) {
-  // The range stands first in every version, whatever follows.
+  // Hello starts with the supported version range in every wire version, so check that first.
   wire::Reader range(body);
   const auto least = range.number<uint16_t>();
   const auto most = range.number<uint16_t>();
@@ -333,7 +347,8 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   };
 }
 
-// It proves a revoked token too, so that its client goes on and is told why it is refused.
+// The challenge also includes a proof for the tenant's last revoked token, so that a client with
+// that token continues the handshake and learns why it is refused.
 Reply Connection::challenge() {
   credentials_seen_ = parts_.credentials.changes();
   secrets_ = parts_.credentials.accepted(hello_.tenant);
@@ -411,7 +426,7 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
       parts_.log_event("info", entered.taken_over ? "session taken over" : "session opened",
                        std::move(fields));
     if (maps_memory && !entered.taken_over) parts_.watch(peer_);
-    parts_.sweep();  // who was ended by this has connections left
+    parts_.sweep();  // Close the connections of any old session that this one has replaced.
   }
   peer_->connections.fetch_add(1);
   peer_->trails.opened(id_);
@@ -451,7 +466,8 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   request_type_ = header.type;
   request_at_ = monotonic_now();
-  if (header.type == wire::Type::kSessions) {  // The server knows them, whatever it serves.
+  // The server lists the sessions itself, for nodes and masters alike.
+  if (header.type == wire::Type::kSessions) {
     send(body.empty() && header.payload_bytes == 0
              ? reply_with(parts_.peers.list(*peer_, now))
              : refuse(wire::Why::kProtocol, "a body that is no message of its type"));

@@ -1,10 +1,16 @@
-// One connection of a server: a state machine over what its socket has. It never waits.
+// Connection is the non-blocking state machine for one client socket of a server.
 //
-// Life: hello → challenge → proof → welcome, then requests, one at a time, each of them
-//   header → body → payload (into slots) → reply (from slots).
-// It ends when the token that it has proved is rotated out or revoked.
-// Threads: one, its loop's.
-// Owns: its socket, and what its request under way has begun; that ends with it.
+// The handshake proves that both sides have the token:
+//   1. The client sends Hello.
+//   2. The server sends Challenge, with a nonce and its own proof.
+//   3. The client sends Proof.
+//   4. The server sends Welcome.
+// Requests then follow one at a time, each with a header, a body and an optional payload. Payloads
+// move directly between the socket and the pool's slots. The connection closes when its token is
+// rotated out or revoked.
+//
+// Only the thread of its Loop may use a Connection. It owns the socket and the request in progress,
+// whose resources the destructor releases.
 #pragma once
 
 #include <array>
@@ -26,41 +32,43 @@ namespace kvstore {
 
 struct ServerCounters {
   std::atomic<uint64_t> accepted{0}, refused{0}, requests{0}, bytes_in{0}, bytes_out{0};
-  std::atomic<uint64_t> stalled{0};  // connections ended since they did not move
+  std::atomic<uint64_t> stalled{0};  // `stalled` counts connections closed for making no progress.
   Latencies latencies;
 };
 
-// What its connections need of a server.
+// ServerParts holds the settings, state and callbacks that a server shares with its connections.
 struct ServerParts {
   explicit ServerParts(Peers& clients) : peers(clients) {}
   Credentials credentials;
   std::string socket_path;
   uint64_t epoch = 0;
   uint32_t connections_of_a_peer = 0;
-  Nanos hello = 0;  // until both sides are known
-  Nanos stall = 0;  // without progress, in the middle of a message
+  Nanos hello = 0;  // The handshake must finish within this timeout.
+  Nanos stall = 0;  // A connection is closed if it stalls for this long in mid-message.
   Peers& peers;
   ServerCounters counters;
-  std::deque<PathCounters> paths;  // of a node with several; the list is constant once it serves
-  std::deque<PathCounters> nics;   // the same for RDMA
+  // `paths` is empty unless the node has several addresses. The list is fixed once serving starts.
+  std::deque<PathCounters> paths;
+  std::deque<PathCounters> nics;  // `nics` has one entry for each RDMA NIC.
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
       log_event;
-  // Runs `work` elsewhere; its reply comes back by Connection::answer.
+  // Runs `work` on a worker thread, and delivers its reply through Connection::answer().
   std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
-  // Tells when the peer's process is dead; and that connections of a peer are to be closed.
+  // `watch` arranges for the peer's session to end when its process dies.
   std::function<void(const std::shared_ptr<Peer>&)> watch;
+  // `sweep` makes all loops close the connections that were severed or whose session has ended.
   std::function<void()> sweep;
 };
 
-// A reply on its way.
+// Sending tracks the progress of a reply that is being written to the socket.
 struct Sending {
   std::array<uint8_t, wire::kHeaderBytes> header;
   Reply reply;
-  std::vector<int> descriptors;  // passed beside the first byte
-  size_t head = 0;               // of header and body, sent
-  size_t piece = 0;              // of the payload
-  size_t used = 0;               // of that piece
+  std::vector<int> descriptors;  // These file descriptors are passed with the reply's first byte.
+  size_t head = 0;               // This many bytes of the header and body have been sent.
+  size_t piece = 0;              // `piece` is the index of the payload piece being sent.
+  size_t used = 0;               // This many bytes of the current payload piece have been sent.
 };
 
 class Connection {
@@ -71,20 +79,22 @@ class Connection {
   Connection& operator=(const Connection&) = delete;
 
   int fd() const { return socket_.fd(); }
-  // Each does what can be done without waiting; false: the connection is over.
+  // advance(), answer() and tick() never block. They return false if the connection must be closed.
   bool advance(Nanos now);
-  bool answer(Reply reply, Nanos now);  // of slow work
-  bool tick(Nanos now);                 // deadlines, and requests that wait for room
+  bool answer(Reply reply, Nanos now);  // Sends the reply that a worker thread has produced.
+  bool tick(Nanos now);                 // Checks the deadlines, and retries a waiting request.
 
   enum class Wants : uint8_t { kInput, kOutput, kNeither };
   Wants wants() const;
   bool parked() const { return again_ != nullptr; }
-  bool unfinished() const { return unfinished_; }  // it is another's turn: advance() it again
-  bool idle() const;                               // between two messages
+  // Returns true if advance() yielded to other connections, and must be called again.
+  bool unfinished() const { return unfinished_; }
+  bool idle() const;  // Returns true if no request or reply is in progress.
   bool over() const {
     return peer_ != nullptr && (peer_->over.load() || peer_->trails.severed(id_));
   }
-  void stop_after_reply(Nanos now);  // waits no more for room, and takes no more requests
+  // Stops accepting requests, and refuses a request that is still waiting, such as for free space.
+  void stop_after_reply(Nanos now);
 
  private:
   enum class Stage : uint8_t { kHello, kProof, kReady };
@@ -106,12 +116,13 @@ class Connection {
   void send(Reply reply);
   bool token_expired(Nanos now);
   void log_unfinished_handshake();
-  LogFields named(const std::string& why) const;  // for a line of the log
+  // Returns the log fields that identify this connection, plus the reason `why`.
+  LogFields named(const std::string& why) const;
   void refuse_as(wire::Why why, const std::string& message);
   void expect_progress(Nanos now, uint64_t bytes);
   void has_moved();
   void at_rest();
-  // In connection_paths.cc.
+  // The failover methods below, except end_loans(), are defined in connection_paths.cc.
   void count_in(uint64_t bytes);
   void count_out(uint64_t bytes);
   void handle_ping(const wire::Ping& ping);
@@ -124,46 +135,53 @@ class Connection {
   const uint64_t id_;
   Descriptor socket_;
   ServerParts& parts_;
-  const std::string from_;  // the peer's address
-  std::vector<std::string>
-      secrets_;                    // of the challenge; from the proof on, the one that was proved
-  std::string revoked_secret_;     // until the proof
-  uint64_t credentials_seen_ = 0;  // their changes when `secrets_` was last compared
+  const std::string from_;  // from_ is the peer's address.
+  // secrets_ holds all accepted tokens during the handshake, and then the one that the client
+  // proved.
+  std::vector<std::string> secrets_;
+  // The tenant's last revoked token is kept during the handshake, to explain a refusal.
+  std::string revoked_secret_;
+  // credentials_seen_ is the value of Credentials::changes() when secrets_ was last validated.
+  uint64_t credentials_seen_ = 0;
   Nanos expired_at_ = kNever;
-  bool ended_here_ = false;  // This server has refused it, or has found it stalled.
+  bool ended_here_ = false;  // The flag is set if the server refused or timed out the connection.
   Stage stage_ = Stage::kHello;
-  Nanos deadline_;        // of the message under way, or of the hello
-  Nanos still_ = kNever;  // and until when something must have moved
-  Nanos now_ = 0;         // of this advance()
+  Nanos deadline_;        // The handshake or the current message must be complete by this time.
+  Nanos still_ = kNever;  // The connection has stalled if no byte moves before this time.
+  Nanos now_ = 0;         // now_ is the time at which the current advance() began.
   bool stopping_ = false;
   bool control_ = false;
-  uint16_t version_ = 1;  // of the wire, from the hello on
+  uint16_t version_ = 1;  // The Hello message negotiates this wire version.
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
-  // With one address it may too, over another of the client's NICs. Such a client begins with a ping.
+  // A client can fail over if the server has several addresses, or if the client has several NICs.
+  // In the second case the client starts with a Ping, which sets this flag.
   bool may_fail_over_ = !parts_.paths.empty();
-  PathCounters* path_ = nullptr;  // once its client has named it
-  wire::Severed last_{0, 0, {}};  // what a client hears who severs it
+  PathCounters* path_ = nullptr;  // path_ is null until a Ping identifies the connection's path.
+  // last_ records the last request served, for a client that fails over to another connection.
+  wire::Severed last_{0, 0, {}};
 
   bool unfinished_ = false;
-  std::vector<uint8_t> input_;  // come
-  size_t used_ = 0;             // of it, from the front
+  std::vector<uint8_t> input_;
+  size_t used_ = 0;  // This many leading bytes of input_ have been consumed.
   std::optional<wire::FrameHeader> header_;
-  // Of the request under way.
+  // The fields below describe the request in progress.
   uint64_t request_ = 0;
   wire::Type request_type_{};
-  Nanos request_at_ = 0;  // It is zero during the handshake.
+  Nanos request_at_ = 0;  // The request's start time is zero during the handshake.
   wire::TraceId trace_{};
   std::optional<Sink> sink_;
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // A Fetch holds this while it reads into slots on another thread, and ends what is put there.
+  // A worker thread keeps this pointer alive while it reads into slots for a Fetch. The destructor
+  // stores cleanup in it that must wait for that read.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
-  std::function<void()> unheard_;  // of the last reply
-  struct Loan {                    // of a reply that has left, and is not confirmed
+  std::function<void()> unheard_;  // unheard_ is the Reply::unheard callback of the last reply.
+  // A Loan keeps the slots of a sent reply from being reused until the client confirms receipt.
+  struct Loan {
     uint64_t request;
     Nanos deadline;
     std::function<void()> end;

@@ -1,4 +1,11 @@
-// A connection's part in failover between paths (connection.h, paths.h).
+// This file implements a connection's side of failover between network paths (paths.h). A request
+// must not take effect twice:
+//   1. A client sends request 7 on connection A, whose path then fails.
+//   2. The client sends Sever for A on connection B.
+//   3. The server closes A, so that bytes still in flight there have no effect.
+//   4. The server answers with Severed, which has the number of A's last served request and, if
+//      that request is not idempotent, its reply.
+//   5. The client uses that reply if there is one, and resends request 7 if it was not served.
 #include "server/connection.h"
 #include "values/timing.h"
 
@@ -68,7 +75,7 @@ void Connection::note_served() {
   last_.reply.clear();
 }
 
-// These answer the requests that a client must not send twice.
+// Saves the reply to a non-idempotent request, so that the client can fetch it after a failover.
 void Connection::keep_reply(const Reply& reply) {
   using enum wire::Type;
   const bool once = reply.type == kGranted || reply.type == kPutDone || reply.type == kApplied ||

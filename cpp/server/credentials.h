@@ -1,5 +1,5 @@
-// The tokens that a server accepts at this moment: the cluster's, and those of its tenants.
-// Threads: any. Copies share one value.
+// Credentials gives the cluster and tenant tokens that a server currently accepts.
+// All methods are thread-safe, and copies of a Credentials share the same state.
 #pragma once
 
 #include <memory>
@@ -15,7 +15,7 @@ struct Credentials {
   Token token;
   std::shared_ptr<Revocations> revocations;
 
-  // The current one comes first. An empty `tenant` stands for the cluster.
+  // Returns a tenant's valid tokens, the current one first. An empty `tenant` means the cluster.
   std::vector<std::string> accepted(const std::string& tenant) const {
     const Token::Secrets secrets = token.get();
     std::vector<std::string> all{secrets.current};
@@ -25,12 +25,12 @@ struct Credentials {
     for (std::string& secret : all) secret = wire::tenant_token(secret, tenant, generation);
     return all;
   }
-  // Returns the tenant's token that was revoked last; it is empty if none was.
+  // Returns the tenant's most recently revoked token, or an empty string if there is none.
   std::string revoked(const std::string& tenant) const {
     const uint32_t generation = revocations->generation(tenant);
     return generation == 0 ? "" : wire::tenant_token(token.get().current, tenant, generation - 1);
   }
-  // It rises whenever accepted() may have changed, and takes no lock.
+  // Returns a counter that increases whenever accepted() may have changed. It takes no lock.
   uint64_t changes() const { return token.changes() + revocations->changes(); }
 };
 

@@ -16,7 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// A sixteenth of the pool and at most 1 GiB, unless that makes too many pieces.
+// Returns the size of one registered piece: a sixteenth of the pool, capped at 1 GiB, but large
+// enough that there are at most wire::kPiecesMax pieces.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -70,7 +71,7 @@ Exposure::Exposure(std::shared_ptr<Node> node, Fabrics nics)
 
 Exposure::~Exposure() {
   ending_.store(true);
-  ports_.clear();  // It waits for their threads.
+  ports_.clear();  // Destroying the futures waits for the registration threads.
   for (const auto& nic : nics_) nic->has_pool.store(false);
 }
 
@@ -87,7 +88,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // Returns the one key of an older client.
+  // Adds a port's remote keys to the reply, and returns the whole-pool key that older clients need.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });
@@ -123,7 +124,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
 
 Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   const std::span<uint8_t> pool(node_->segment().data(), node_->segment().bytes());
-  // Else registering would populate the pool: on this thread's socket, and however short memory is.
+  // Wait until the pool is populated. Otherwise the registration would fault its pages in, on this
+  // thread's NUMA node and regardless of memory pressure.
   while (node_->pool().capacity_bytes() < pool.size() && !ending_.load())
     std::this_thread::sleep_for(kLookAtPool);
   const std::string who = fabric.nic().empty() ? "UCX" : "the NIC " + fabric.nic();

@@ -1,5 +1,5 @@
-// How long a server takes for its requests, from a request's header to its reply's last byte.
-// Threads: any.
+// Latencies keeps histograms of a server's request latency, from a request's arrival to the last
+// byte of its reply. All methods are thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -14,7 +14,7 @@ namespace kvstore {
 class Latencies {
  public:
   static constexpr std::array<const char*, 5> kKinds{"match", "put", "get", "copy", "other"};
-  // The buckets' upper bounds; one more has the rest.
+  // kBounds has the buckets' upper bounds in nanoseconds. One extra bucket counts slower requests.
   static constexpr std::array<Nanos, 12> kBounds{
       25'000,     100'000,    250'000,     1'000'000,   2'500'000,     10'000'000,
       25'000'000, 50'000'000, 100'000'000, 250'000'000, 1'000'000'000, 5'000'000'000};

@@ -15,10 +15,13 @@ namespace kvstore {
 namespace {
 
 constexpr int kEventsAtOnce = 64;
-constexpr Nanos kSpin = kMillisecond / 20;  // where cores are free
-constexpr int kParkedPause = 1;             // ms; requests that wait for room ask this often
-constexpr uint64_t kWakeId = 0;             // then the listeners, from 1
-constexpr uint64_t kFirstWatch = uint64_t{1} << 31;  // then the connections, from 1 << 32
+// On a host with more than two CPUs, a busy loop polls for this long before it blocks.
+constexpr Nanos kSpin = kMillisecond / 20;
+constexpr int kParkedPause = 1;  // Waiting requests are retried at this interval, in milliseconds.
+// Epoll id 0 is the wake-up event, and the listeners' ids start at 1.
+constexpr uint64_t kWakeId = 0;
+// The epoll ids of watched processes start here, and those of connections at 1 << 32.
+constexpr uint64_t kFirstWatch = uint64_t{1} << 31;
 
 uint32_t interest(Connection::Wants wants) {
   if (wants == Connection::Wants::kNeither) return EPOLLRDHUP;
@@ -32,7 +35,7 @@ bool control(int epoll, int operation, int fd, uint64_t id, uint32_t events) {
   return epoll_ctl(epoll, operation, fd, &event) == 0;
 }
 
-// Whether the peer has ended a connection that wants nothing to be read.
+// Returns true if the epoll events show that the peer has closed the connection, or that it failed.
 bool hung_up(uint32_t events) { return (events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR)) != 0; }
 
 }  // namespace
@@ -57,7 +60,7 @@ void Loop::listen(std::vector<Descriptor> listeners) {
 }
 
 void Loop::start() {
-  // Signals are for the threads of whoever runs this node.
+  // The new thread blocks all signals, which leaves them to the application's threads.
   sigset_t all, before;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
@@ -96,7 +99,7 @@ void Loop::answer(uint64_t id, Reply reply) {
       return connection.answer(std::move(*holder), monotonic_now());
     });
     if (there) return;
-    // Its connection is over: what it holds for a reader is let go.
+    // The connection has closed, so release the leases that the reply holds.
     if (holder->sent) holder->sent();
     if (holder->unheard) holder->unheard();
   });
@@ -155,7 +158,7 @@ void Loop::join() {
   thread_.join();
 }
 
-// ---- its own thread ----------------------------------------------------------------------------
+// ---- on the loop's thread -----------------------------------------------------------------------
 
 void Loop::run() {
   epoll_event events[kEventsAtOnce];
@@ -163,7 +166,7 @@ void Loop::run() {
   while (!ending_) {
     int count = 0;
     const Nanos began = monotonic_now();
-    // Only while it pays: the last wait was as short as that.
+    // Busy-poll only if the previous wait was shorter than kSpin, so that an idle loop sleeps.
     for (Nanos then = began; may_spin && spinning_ && count == 0 && then - began < kSpin;
          then = monotonic_now())
       count = epoll_wait(epoll_.fd(), events, kEventsAtOnce, 0);
@@ -183,7 +186,7 @@ void Loop::run() {
   connections_.clear();
 }
 
-// Each once more, those of before these events.
+// Gives one more turn to each connection that yielded with work left.
 void Loop::advance_unfinished() {
   std::unordered_set<uint64_t> ids;
   ids.swap(unfinished_);
@@ -237,7 +240,8 @@ void Loop::accept_all(Descriptor& listener) {
   bool exhausted = false;
   while (auto socket = accept_from(listener.fd(), &exhausted)) accepted_(std::move(*socket));
   if (!exhausted) return;
-  // One is refused at once, by the descriptor kept for this; who waits would wait for nothing.
+  // Descriptors have run out. Use the spare to accept and close one connection, so that its client
+  // fails at once instead of waiting.
   spare_.reset();
   const bool refused = accept_from(listener.fd(), &exhausted).has_value();
   parts_.counters.refused.fetch_add(1);
@@ -245,7 +249,7 @@ void Loop::accept_all(Descriptor& listener) {
   try {
     spare_ = std::make_unique<Event>();
   } catch (const std::system_error&) {
-    spare_ = nullptr;  // the next one waits, then
+    spare_ = nullptr;  // Without a spare, the next client waits in the listen backlog.
   }
   if (refused) return;
   accept_again_ = monotonic_now() + timing.server.accept_pause;
@@ -268,8 +272,8 @@ void Loop::tick(Nanos now) {
     control(epoll_.fd(), EPOLL_CTL_MOD, listeners_[i].fd(), i + 1, EPOLLIN);
 }
 
-// Moves a connection by step(connection), if it is still there; false ends it. So does a request
-// this machine has no memory for, not the node.
+// Calls step(connection) if the connection still exists, and closes it if `step` returns false.
+// Running out of memory also closes only this connection, instead of crashing the process.
 template <class Step>
 void Loop::advance(uint64_t id, Step&& step) {
   const auto at = connections_.find(id);

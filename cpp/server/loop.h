@@ -1,7 +1,5 @@
-// One thread of a server with the connections dealt to it.
-//
-// Threads: its own; the public calls from any.
-// Owns: its epoll and its connections.
+// A Loop is one I/O thread of a server. It owns an epoll instance and the connections assigned to
+// it, which only that thread touches. Any thread may call the public methods.
 #pragma once
 
 #include <condition_variable>
@@ -20,25 +18,27 @@ namespace kvstore {
 
 class Loop {
  public:
-  // `accepted`: somebody has connected. `closed`: one of its connections is over.
+  // The loop calls `accepted` with each new socket, and `closed` when one of its connections ends.
   Loop(ServerParts& parts, std::function<void(Descriptor)> accepted, std::function<void()> closed);
   ~Loop();
   Loop(const Loop&) = delete;
   Loop& operator=(const Loop&) = delete;
 
   void start();
-  void listen(std::vector<Descriptor> listeners);  // before start()
+  void listen(std::vector<Descriptor> listeners);  // REQUIRES: start() has not been called yet.
   void add(uint64_t id, Descriptor socket);
   void answer(uint64_t id, Reply reply);
-  void watch(std::shared_ptr<Peer> peer);  // until its process is dead
+  void watch(std::shared_ptr<Peer> peer);  // Ends the peer's session when its process dies.
+  // Wakes the loop to retry the requests that are waiting.
   void look_again() {
     if (any_parked_.load()) wake_.signal();
-  }  // at requests that wait
-  void sweep();  // closes the connections of peers that are over
-  // Takes no more; connections end with the message they are at. wait(): true once all have.
+  }
+  void sweep();  // Closes the connections that were severed or whose session has ended.
+  // Stops accepting connections, and closes each open one after its current request.
   void stop();
+  // Returns true once all connections have closed after stop(), or false at the deadline.
   bool wait(Nanos deadline);
-  void join();  // closes what is left
+  void join();  // Stops the thread, and closes the remaining connections.
 
  private:
   void post(std::function<void()> work);
@@ -58,8 +58,8 @@ class Loop {
   const std::function<void()> closed_;
   Descriptor epoll_;
   Event wake_;
-  std::unique_ptr<Event>
-      spare_;  // given up to be able to refuse who comes when descriptors are out
+  // This spare descriptor is closed when descriptors run out, to accept and refuse a connection.
+  std::unique_ptr<Event> spare_;
   std::vector<Descriptor> listeners_;
   struct Served {
     std::unique_ptr<Connection> connection;
@@ -68,17 +68,19 @@ class Loop {
   std::unordered_map<uint64_t, Served> connections_;
   std::unordered_set<uint64_t> parked_;
   std::atomic<bool> any_parked_{false};
-  std::unordered_set<uint64_t> unfinished_;  // whose turn comes again after the others'
+  // These connections have yielded with work left, and are advanced again after the others.
+  std::unordered_set<uint64_t> unfinished_;
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> watched_;
   uint64_t next_watch_ = 0;
-  Nanos next_look_ = 0;     // at all deadlines
-  Nanos accept_again_ = 0;  // descriptors were out; zero: they are not
-  bool spinning_ = false;   // the last wait was short
+  Nanos next_look_ = 0;  // The deadlines of all connections are next checked at this time.
+  // After descriptors ran out, accepting resumes at this time. Zero means that it is not paused.
+  Nanos accept_again_ = 0;
+  bool spinning_ = false;  // The loop busy-polls if its last wait was short.
   bool stopping_seen_ = false;
   bool ending_ = false;
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::vector<std::function<void()>> posted_;
   bool emptied_by_stop_ = false;
   std::condition_variable emptied_;

@@ -1,6 +1,5 @@
-// What a server with several paths keeps for them: figures by path, and for each session what
-// became of its connections, so that a client can go on over another path (wire/wire_paths.h).
-// Threads: any.
+// This file has a server's state for failover between network paths (wire/wire_paths.h): counters
+// for each path, and a record of how each session's connections ended. Both types are thread-safe.
 #pragma once
 
 #include <atomic>
@@ -17,25 +16,33 @@ struct PathCounters {
   explicit PathCounters(std::string advertised) : address(std::move(advertised)) {}
   const std::string address;
   std::atomic<uint64_t> bytes_in{0}, bytes_out{0}, failures{0};
-  std::atomic<Nanos> quiet_until{0};  // Further reports are only counted.
-  std::atomic<bool> down{false};  // A client has found it so, and no byte has come over it since.
+  // Until this time, further failures of the path are counted but not logged.
+  std::atomic<Nanos> quiet_until{0};
+  // A path is down from a client's failure report until the next byte arrives over it.
+  std::atomic<bool> down{false};
 };
 
-// The connections of one session.
+// Trails tracks a session's open and recently closed connections, so that a client that fails over
+// can learn whether its last request was served.
 class Trails {
  public:
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  std::optional<uint64_t> severed(uint64_t connection) const;       // what its client has heard
-  std::optional<wire::Severed> outcome(uint64_t connection) const;  // nothing while it is open
+  // If the client has asked to sever this open connection, returns the last request whose reply the
+  // client received. Otherwise returns nullopt.
+  std::optional<uint64_t> severed(uint64_t connection) const;
+  // Returns the last request served on a closed connection, or nullopt while it is still open.
+  std::optional<wire::Severed> outcome(uint64_t connection) const;
 
  private:
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
-  std::map<uint64_t, std::optional<uint64_t>> open_;  // with what severed() returns
+  // mutex_ guards the fields below.
+  // open_ maps each open connection to the value that severed() returns.
+  std::map<uint64_t, std::optional<uint64_t>> open_;
   size_t kept_bytes_ = 0;
-  std::deque<std::pair<uint64_t, wire::Severed>> ended_;  // the latest
+  // Only the most recently closed connections are remembered.
+  std::deque<std::pair<uint64_t, wire::Severed>> ended_;
 };
 
 }  // namespace kvstore

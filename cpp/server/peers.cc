@@ -11,7 +11,7 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// Little stays of a namespace that has ended, so only the rate of new ones is bounded.
+// An expired namespace leaves little state behind, so a tenant's namespace limit resets every day.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
@@ -57,8 +57,9 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     const std::shared_ptr<Peer> known = at->second;
     const bool same =
         known->id == hello.session && known->digest == digest && known->tenant == hello.tenant;
-    // The name is a secret of its client. One that maps must be the same process too: what it holds
-    // ends with that process.
+    // The secret session id identifies the client. To resume a shared-memory session, the client
+    // must also be the same process, because its grants and views are released when that process
+    // dies.
     if (same && known->maps_memory && maps_memory && known->process.is(process) &&
         !dead(known->process)) {
       known->control = connection;
@@ -66,7 +67,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
       entered.taken_over = true;
       return entered;
     }
-    if (same && !known->maps_memory) end(*known);  // its old control connection is half open
+    // The client has reconnected, so its old control connection must be half-open.
+    if (same && !known->maps_memory) end(*known);
   }
   if (!may_name(hello, digest)) {
     entered.refusal =
@@ -115,7 +117,8 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
     peer.control = 0;
     peer.service->lost();
   }
-  // What it gave back last may have come by a connection that outlived the control connection.
+  // Check after every closed connection, because the client may have released its last lease over a
+  // data connection that outlived the control connection.
   if (peer.over.load() || peer.control != 0) return false;
   if (peer.maps_memory && !dead(peer.process) && !peer.service->end_if_idle()) return false;
   end(peer);
@@ -139,7 +142,7 @@ void Peers::end_all() {
   while (!peers_.empty()) end(*std::shared_ptr<Peer>(peers_.begin()->second));
 }
 
-// REQUIRES: mutex_ held.
+// REQUIRES: mutex_ is held.
 void Peers::end(Peer& peer) {
   if (peer.over.exchange(true)) return;
   peer.control = 0;

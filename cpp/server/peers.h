@@ -1,11 +1,13 @@
-// The clients of a server: who may come back to which session, and when one is over.
+// Peers owns the client sessions of a server, and decides when a session may be resumed and when it
+// ends.
+//   1. enter() opens a session for a control connection.
+//   2. join() adds data connections.
+//   3. lost() is called for each connection that closes.
+// A session normally ends with its control connection. The exception is a client that maps the pool
+// and still holds grants, views or pins. Its session lasts until it releases them over another
+// connection or its process dies, and the same process may resume it with a new control connection.
 //
-// Life of a client: enter() with its control connection → join() with others → lost(), for each
-//   that ends. Without a control connection a client that maps the memory and holds grants, views
-//   or pins lives on until it has given them back by another connection, its process is dead, or
-//   takes it over with a new control connection; any other is over.
-// Threads: any; one mutex, innermost but for the sessions'.
-// Owns: the sessions.
+// All methods are thread-safe. The mutex comes before the sessions' own in the lock order.
 #pragma once
 
 #include <atomic>
@@ -33,21 +35,24 @@ struct Peer {
         digest(std::move(namespace_digest)),
         service(std::move(served)),
         maps_memory(maps) {}
-  const Id id;  // of its session; a secret of the client
+  const Id id;  // The session id is a secret shared with the client.
   const std::string digest;
   const std::unique_ptr<Service> service;
-  const bool maps_memory;  // copies by itself: over a unix socket, from a process with a name here
-  std::string tenant;      // of its token; constant once entered
-  PeerProcess process;     // of a peer that maps; constant once entered
-  wire::ListedSession listed;  // constant once entered
-  Nanos opened = 0;            // constant once entered
-  uint64_t watch = 0;          // its pidfd's name in the server
-  uint64_t control = 0;        // its control connection, guarded by Peers; zero: lost
-  Trails trails;               // It is empty unless the server has several paths.
+  // A client maps the pool if it asked to, over a Unix socket, and its process could be identified.
+  const bool maps_memory;
+  std::string tenant;   // The tenant comes from the token, and is constant after Peers::enter().
+  PeerProcess process;  // Peers::enter() sets the process once, for a client that maps the pool.
+  wire::ListedSession listed;  // This description is constant after Peers::enter().
+  Nanos opened = 0;            // The opening time is constant after Peers::enter().
+  uint64_t watch = 0;
+  // `control` is the control connection's id, or zero if it was lost. Peers::mutex_ guards it.
+  uint64_t control = 0;
+  Trails trails;
   std::atomic<uint32_t> connections{0};
-  std::atomic<bool> over{false};  // its connections are to be closed
-  std::string label() const;      // in log lines
-  LogFields named() const;        // the session, its peer and its tenant, for a line of the log
+  // `over` is set when the session has ended, and its connections must be closed.
+  std::atomic<bool> over{false};
+  std::string label() const;  // Returns a short session name for log lines.
+  LogFields named() const;    // Returns the session, peer address and tenant as log fields.
   const std::string& owner() const { return tenant.empty() ? listed.label.tenant : tenant; }
 };
 
@@ -56,19 +61,21 @@ class Peers {
   explicit Peers(OpenService open) : open_(std::move(open)) {}
 
   struct Entered {
-    std::shared_ptr<Peer> peer;  // null: refused
+    std::shared_ptr<Peer> peer;  // `peer` is null if the client was refused.
     bool taken_over = false;
     wire::Why why = wire::Why::kNamespace;
     std::string refusal;
   };
-  // A control connection. `maps_memory`: the client's process is known and wants to.
+  // Opens or resumes a session for a control connection. `maps_memory` means that the client wants
+  // shared memory and its process has been identified.
   Entered enter(const wire::Hello& hello, PeerProcess process, bool maps_memory,
                 uint64_t connection, const std::string& from);
-  std::shared_ptr<Peer> join(const Id& name);  // null: no such session
-  // One of its connections has ended. True: so has the session.
+  std::shared_ptr<Peer> join(const Id& name);  // Returns the session with this id, or null.
+  // Records that one of the peer's connections has closed. Returns true if that ends the session.
   bool lost(Peer& peer, uint64_t connection);
-  bool move_control(Peer& peer, uint64_t from, uint64_t to);  // false if `from` does not have it
-  void died(Peer& peer);                                      // its process
+  // Makes `to` the control connection. Returns false if `from` is not the current one.
+  bool move_control(Peer& peer, uint64_t from, uint64_t to);
+  void died(Peer& peer);  // Ends the session of a client whose process has died.
   void end_all();
   size_t size() const;
   wire::SessionsAre list(const Peer& asking, Nanos now) const;
@@ -76,18 +83,22 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // What a tenant's token has opened. Servers never forget these, and have only so many of them.
+  // Names tracks the namespaces and part sizes that one tenant has opened. Both are limited per
+  // tenant, because a server has a finite number of each and never frees them entirely.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
-    Nanos since = 0;  // The digests are counted from this time.
+    Nanos since = 0;  // `since` is the start of the day-long period that `digests` covers.
   };
-  bool may_name(const wire::Hello& hello, const std::string& digest);  // REQUIRES: mutex_
+  // Counts the namespace and part size against the tenant's limits, and returns false if they would
+  // exceed one. REQUIRES: mutex_ is held.
+  bool may_name(const wire::Hello& hello, const std::string& digest);
 
   const OpenService open_;
   mutable std::mutex mutex_;
-  std::unordered_map<uint64_t, std::shared_ptr<Peer>> peers_;  // by the name's high half; guarded
-  std::unordered_map<std::string, Names> tenants_;             // guarded
+  // mutex_ guards both maps. The key of peers_ is the high half of the session id.
+  std::unordered_map<uint64_t, std::shared_ptr<Peer>> peers_;
+  std::unordered_map<std::string, Names> tenants_;
 };
 
 }  // namespace kvstore

@@ -1,4 +1,4 @@
-// What the files of requests share: replies from messages.
+// This header declares the reply builders and request handlers that the requests*.cc files share.
 #pragma once
 
 #include <functional>
@@ -27,11 +27,11 @@ inline Outcome refused(const std::string& message) {
   return answer(refuse(wire::Why::kProtocol, message));
 }
 
-// What a request comes with, beside its body.
+// Arrival holds what a handler needs to know about a request besides its body.
 struct Arrival {
   Nanos now;
   uint64_t payload_bytes;
-  uint16_t version;  // of the wire
+  uint16_t version;  // `version` is the connection's wire version.
 };
 
 inline Outcome on_another_thread(std::function<Outcome()> work) {
@@ -41,19 +41,22 @@ inline Outcome on_another_thread(std::function<Outcome()> work) {
   return outcome;
 }
 
-// Over UCX (requests_ucx.cc)
+// ---- UCX (requests_ucx.cc) ----------------------------------------------------------------------
 std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node);
-bool sees_slots(const RequestContext& context);  // where they are: it copies by itself
+// Returns true if the client reads slots directly, by shared memory or RDMA, and needs their
+// offsets.
+bool sees_slots(const RequestContext& context);
 Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
                     const Arrival& arrival);
 Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message);
 
-// Copies between nodes (requests_copy.cc)
+// ---- copies between nodes (requests_copy.cc) ----------------------------------------------------
 Outcome serve_pull(const RequestContext& context, wire::Pull message);
 Outcome serve_drain(const RequestContext& context, const wire::Drain& message);
 
-// put (requests_put.cc)
-// The sink of a write, or its refusal. `payload_bytes`: as many as its ranges, if known.
+// ---- put (requests_put.cc) ----------------------------------------------------------------------
+// Returns the Sink that receives a write's payload, or a refusal. If `payload_bytes` is given, it
+// must equal the total size of the ranges to write.
 Outcome begin_write(const RequestContext& context, const wire::Write& message,
                     std::optional<uint64_t> payload_bytes);
 Outcome serve_reserve(const RequestContext& context, const wire::Reserve& message,

@@ -18,13 +18,15 @@
 namespace kvstore {
 namespace {
 
-// Shorter pieces are copied faster than the kernel takes references to their pages.
+// Zero-copy sends need pieces of at least this size. For smaller ones, copying is faster than
+// taking references to their pages.
 constexpr uint64_t kLentPieceBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Whether one answer holds what stands beside these blocks; a key may be named again and again.
+// Returns true if the blocks' checksums fit in one reply. The pool's size does not bound them,
+// because a request may repeat a key.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -35,7 +37,7 @@ Outcome too_many_parts() {
   return refused("more parts than one answer holds; ask for fewer blocks at once");
 }
 
-// Blocks that another host reads again and again get a replica there.
+// Counts reads from other hosts, so that a block which a host reads often gets a replica there.
 void count_reads(Node& node, std::span<const BlockKey> keys, const LeaseBatch& leases,
                  uint64_t reader) {
   if (!node.replication().is_remote(reader)) return;
@@ -65,14 +67,14 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
     block.parts.assign(item->parts.begin(), item->parts.end());
   }
   Reply reply = reply_with(message);
-  // Nobody else could release what nobody knows of.
+  // A client that never receives this reply cannot release the leases, so the server does it.
   reply.unheard = [context, id = leases.id] {
     if (const auto unknown = context.store->session().leases(id)) context.store->release(*unknown);
   };
   return reply;
 }
 
-// New leases go to the client, or back if they are beyond a bound.
+// Replies with the new leases, or releases them and refuses the request if they exceed a limit.
 Outcome hand_over(const RequestContext& context, LeaseBatch& leases, bool view) {
   LocalTransport& store = *context.store;
   if (store.session().num_asked() > context.leases_max) {
@@ -92,7 +94,8 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   const auto leases =
       context.store->lookup(message.keys, message.skip, message.run,
                             {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  if (message.run && message.reader != 0) {  // The match before it has gone to the master.
+  // A cluster client sends its matches to the master, so the node counts its hits at the lookup.
+  if (message.run && message.reader != 0) {
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
     counters.hits.fetch_add(leases->items.size(), std::memory_order_relaxed);
@@ -106,8 +109,9 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
   if (message.skip > message.keys.size()) return refused("a look-up that skips beyond its keys");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
+  // If no block needs promotion from the SSD, the lookup cannot block and runs on this thread.
   if (!context.store->any_demoted(asked, message.run))
-    return lookup_until(context, message, arrival.now);  // and waits for nothing
+    return lookup_until(context, message, arrival.now);
   return on_another_thread([context, message = std::move(message), until] {
     return lookup_until(context, message, until);
   });
@@ -127,7 +131,7 @@ void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const ui
   }
 }
 
-// Of items [first_item, first_item + room.size()) of what is leased and being read, the range.
+// Builds a reply with the bytes `range` of the leased items [first_item, first_item + room.size()).
 // `done` is called when the slots are no longer needed.
 Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
                 const std::vector<uint64_t>& room, ByteRange range, bool confirms,
@@ -160,7 +164,7 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   }
   if (message.any_too_small) payload.clear();
   Reply reply = reply_with(message);
-  // The kernel cannot send reserved huge pages from their file.
+  // The kernel does not support zero-copy sends from a file of reserved huge pages.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
                bytes / payload.size() >= kLentPieceBytesMin;
   if (reply.lent) {
@@ -275,7 +279,8 @@ Outcome watch(const RequestContext& context, const wire::Watch& message) {
     return answer_with(
         wire::Watched{std::vector<uint8_t>(message.keys.size()), {}, message.seen != 0});
   wire::Watched watched = context.store->watch(message.keys);
-  watched.resync |= watched.number != message.seen + 1;  // An answer was lost.
+  // A gap in the sequence numbers means that a reply was lost, so the client must resync.
+  watched.resync |= watched.number != message.seen + 1;
   return answer_with(watched);
 }
 
@@ -321,7 +326,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   if (message.owner != 0) context.store->session().set_pin_owner(message.owner);
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
-  // So that a client's pins at one node count when it comes to the next.
+  // Under a pin quota, usage is synced with the master before and after the operation, so that a
+  // client's pins at this node already count when it reaches the next node.
   const Tenant* const tenant = context.store->session().space().tenant.load();
   const bool pins_in_quota =
       tenant != nullptr && tenant->pinned.has_quota() &&
@@ -330,7 +336,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // Pins that are still to be restored would stay. An older client cannot be told so.
+    // An unpin is not durable while persistent pins are still being restored. That cannot be
+    // reported to a client before wire version 4.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -347,7 +354,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }
-    // The masters' indexes are to lose the blocks at once.
+    // Report a removal immediately, so that the masters drop the blocks from their indexes.
     if (operation == KeyOperation::kRemove && applied.count > 0) node.report_rounds().wake();
     return answer_with(applied);
   };
@@ -426,7 +433,8 @@ Outcome audit(const RequestContext& context, const wire::Audit&) {
 
 using Handler = std::function<Outcome(const RequestContext& context, std::span<const uint8_t> body,
                                       const Arrival& arrival)>;
-using Handlers = std::array<Handler, wire::kTypesEnd>;  // by type; none: it is no request
+// The table is indexed by message type. Types that are not requests have an empty entry.
+using Handlers = std::array<Handler, wire::kTypesEnd>;
 
 // Registers a handler for the type of message that it takes.
 template <class Argument, class... More>
@@ -450,7 +458,7 @@ Handlers* handlers_of(auto... serve_one) {
   return handlers;
 }
 
-// A client of a node.
+// NodeService serves one client's session at a node.
 class NodeService final : public Service {
  public:
   NodeService(RequestContext context, const std::string& tenant)
@@ -487,7 +495,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  Descriptor data_;  // the client's own, if the pool may outlive this process
+  // If the pool may outlive this process, each client gets its own descriptor of the pool.
+  Descriptor data_;
 };
 
 }  // namespace
@@ -534,7 +543,8 @@ Reply refuse(wire::Why why, const std::string& message) {
 
 Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
               std::span<const uint8_t> body, Nanos now) {
-  static const Handlers& handlers = *handlers_of(  // lives as long as any thread
+  // The table is leaked on purpose, so that it stays valid for threads that still run at exit.
+  static const Handlers& handlers = *handlers_of(
       match, exists, serve_reserve, serve_reserve_more, serve_write, serve_commit, serve_put,
       lookup, redeem, get, read, release, make_view, ticket, verify, complain, apply, clear, list,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
@@ -543,7 +553,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type]) return refused("a message that is no request");
-  // An older client can say neither that it hands over, nor that its chains are of no use alone.
+  // Clients before wire version 3 get LRU eviction. They cannot flag the blocks that another policy
+  // must not evict early, such as those handed from prefill to decode.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

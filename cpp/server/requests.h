@@ -1,5 +1,5 @@
-// What a node answers to one request of a session (docs/wire.md): a function of message and table,
-// without sockets.
+// These functions handle the requests of a client's session at a node (docs/wire.md). They turn a
+// message into operations on the block table and a reply, and do no socket I/O.
 #pragma once
 
 #include <cstdint>
@@ -12,14 +12,17 @@
 
 namespace kvstore {
 
-class Reader;  // requests_ucx.cc
+class Reader;  // Reader is defined in requests_ucx.cc.
 
 struct RequestContext {
-  std::shared_ptr<LocalTransport> store;     // acts for the client
-  bool maps_memory = false;                  // the client copies by itself
-  uint64_t leases_max = uint64_t{1} << 20;   // blocks it may ask for and not release
-  std::shared_ptr<Reader> reader = nullptr;  // reads over UCX, once it has asked for that
-  bool trusted = false;  // It has the cluster's token, so a socket may refer to the pool's pages.
+  std::shared_ptr<LocalTransport> store;  // The store runs operations on the client's behalf.
+  bool maps_memory = false;  // If set, the client copies blocks itself through shared memory.
+  // A session may have this many blocks looked up and not yet released.
+  uint64_t leases_max = uint64_t{1} << 20;
+  // The reader fetches the client's puts over UCX. It is null if the node runs without UCX.
+  std::shared_ptr<Reader> reader = nullptr;
+  // Only a trusted client, which has the cluster's token, gets zero-copy sends from the pool.
+  bool trusted = false;
 };
 
 Outcome serve(const RequestContext& context, const wire::FrameHeader& header,

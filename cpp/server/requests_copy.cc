@@ -1,4 +1,5 @@
-// What a node answers about copies between nodes (requests.h): a pull, and an operator's drain.
+// This file handles the requests for copies between nodes: another node's Pull, and an operator's
+// Drain.
 #include <algorithm>
 #include <utility>
 
@@ -8,7 +9,7 @@
 namespace kvstore {
 namespace {
 
-// The blocks of one answer. They stay in place until the destination has them.
+// A Lending protects the blocks of one Pull reply from eviction until the destination has them.
 struct Lending {
   explicit Lending(std::shared_ptr<LocalTransport> from)
       : store(std::move(from)), change(store->node()) {}
@@ -19,7 +20,7 @@ struct Lending {
   Lending(const Lending&) = delete;
   Lending& operator=(const Lending&) = delete;
 
-  // A block on the SSD is read without a promotion, which would evict another.
+  // Reads SSD blocks into temporary buffers, because promoting them would evict other blocks.
   void read_ssd(Nanos deadline) {
     std::vector<TierBlock> wanted;
     std::vector<size_t> whose;
@@ -40,7 +41,8 @@ struct Lending {
   const std::shared_ptr<LocalTransport> store;
   const RoomChange change;
   std::vector<LentBlock> blocks;
-  std::vector<std::vector<uint8_t>> from_ssd;  // by block; empty where it is in memory, or lost
+  // from_ssd[i] has the bytes of blocks[i]. It is empty if the block is in DRAM or its read failed.
+  std::vector<std::vector<uint8_t>> from_ssd;
 };
 
 Outcome lend(const RequestContext& context, const wire::Pull& message) {

@@ -1,5 +1,5 @@
-// The requests about demand that a node and a master answer alike (wire/wire_hit_stats.h).
-// Threads: any; it belongs to one session.
+// HitStatsRequests answers one session's requests for hit statistics and trace recording
+// (wire/wire_hit_stats.h), at a node or a master. All methods are thread-safe.
 #pragma once
 
 #include "hit_stats/hit_stats.h"
@@ -10,7 +10,8 @@ namespace kvstore {
 class HitStatsRequests {
  public:
   using Read = std::function<wire::HitStatsReply()>;
-  // `tenant` is that of the session's token, with which the server lets no Record through.
+  // `tenant` comes from the session's token. Connection refuses a tenant's Record requests, so this
+  // class need not filter traces.
   HitStatsRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {
@@ -28,7 +29,8 @@ class HitStatsRequests {
     if (tenant_.empty()) return answer_with(answer);
     std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
     answer.curve = {};
-    // A master knows these causes by key alone, so they would tell of other tenants' blocks.
+    // A master records these two causes without a namespace, so they could reveal other tenants'
+    // blocks. A tenant sees them as kNotStored.
     for (wire::SpaceHitStats& space : answer.spaces) {
       for (const Cause cause : {Cause::kNodeAway, Cause::kOlderNode})
         space.missed[0] += std::exchange(space.missed[static_cast<size_t>(cause)], 0);
@@ -46,7 +48,7 @@ class HitStatsRequests {
   const std::string tenant_;
   const Read read_;
   std::mutex mutex_;
-  std::shared_ptr<Recorder::Recording> recording_;  // guarded by mutex_
+  std::shared_ptr<Recorder::Recording> recording_;  // mutex_ guards this field.
 };
 
 }  // namespace kvstore

@@ -1,4 +1,8 @@
-// put: reserve → write → commit | abort (requests.h).
+// This file handles the requests of a put at a node:
+//   1. Reserve grants slots, which readers cannot see yet.
+//   2. The client fills them through shared memory, by Write (TCP) or by Fetch (RDMA).
+//   3. Commit checks the checksums and makes the blocks visible, or aborts the put.
+//   4. In a cluster, the reply waits until the masters have acknowledged the new blocks.
 #include <algorithm>
 #include <functional>
 #include <numeric>
@@ -10,7 +14,7 @@
 namespace kvstore {
 namespace {
 
-// Whether a pool of this size could hold each of them.
+// Returns true if each length is valid, and would fit into an empty pool of this size.
 bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   return std::ranges::all_of(lengths, [&](uint64_t length) {
     return length > 0 && length <= std::min(pool_bytes, kBlockBytesMax) &&
@@ -18,7 +22,8 @@ bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   });
 }
 
-// Their checksums must fit one commit; and what a put costs here is bounded, whatever its parts.
+// Returns true if the blocks' checksums fit in one Commit message. This also bounds the memory that
+// a put with tiny parts can cost the node.
 bool parts_fit(const std::vector<uint64_t>& lengths, uint64_t part_bytes) {
   uint64_t parts = 0;
   for (const uint64_t length : lengths) parts += (length - 1) / part_bytes + 1;
@@ -76,7 +81,7 @@ Reply granted(const RequestContext& context, const GrantBatch& grants, bool more
   return reply_with(message);
 }
 
-// Answers once nothing lacks room, waiting is useless, or the time is over.
+// Replies once every block has a slot, or waiting cannot free more space, or `wait_ns` has passed.
 Outcome granted_in_time(const RequestContext& context, const std::shared_ptr<GrantBatch>& grants,
                         bool chain, int64_t wait_ns, Nanos now, bool unwritten = false) {
   if (!grants->lacks_room() || wait_ns <= 0) return answer(granted(context, *grants, true));
@@ -117,7 +122,7 @@ Outcome serve_reserve_more(const RequestContext& context, const wire::ReserveMor
 
 namespace {
 
-// Adds memory for what nobody wants: blocks that came unasked, and were not granted.
+// Adds scratch memory that discards the payload of a block which was sent but got no slot.
 void add_nowhere(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
   thread_local std::vector<uint8_t> memory(wire::kInlineBytesMax);
   for (; bytes > 0; bytes -= pieces->back().memory.size())
@@ -130,7 +135,8 @@ void add_block(LocalTransport& store, GrantBatch& grants, size_t item, ByteRange
   for_each_piece(store.node().segment().data(), block.taken.extents, range.first,
                  range.end(block.length), grants.part_bytes,
                  [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
-                   block.parts[part].reset();  // until all of it has come
+                   // The checksum stays unset until the whole part has arrived.
+                   block.parts[part].reset();
                    pieces->push_back({memory, &block.parts[part], ends_part});
                  });
 }
@@ -151,8 +157,9 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
   Outcome outcome;
   Sink& sink = outcome.sink.emplace();
   const ByteRange range{message.first, message.bytes};
-  bool valid = std::ranges::adjacent_find(message.items, std::greater_equal()) ==
-               message.items.end();  // each once
+  // The item indices must be strictly increasing, so that no block is written twice.
+  bool valid =
+      std::ranges::adjacent_find(message.items, std::greater_equal()) == message.items.end();
   for (const uint32_t item : message.items) {
     valid = valid && item < grants->items.size() &&
             (grants->statuses[item] == Status::kOk || message.unasked) &&
@@ -184,8 +191,9 @@ Outcome serve_write(const RequestContext& context, const wire::Write& message,
 
 namespace {
 
-// Takes the checksums of a client that wrote by itself; else compares with what has come. A block
-// with a part that differs, or without checksums, was damaged on its way and is not committed.
+// Compares the client's checksums with those of the received bytes, or adopts them if the client
+// wrote through shared memory. Returns the indices of the blocks with a wrong or missing checksum,
+// which are not committed.
 std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
                                      const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
@@ -204,8 +212,8 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
   return damaged;
 }
 
-// Answers once the masters have heard of it, so that a match anywhere finds it. One that does not
-// answer in time is not waited for again until it does.
+// Delays a put's reply until the masters have acknowledged its blocks, so that any later match
+// finds them. After a master times out, puts stop waiting for it until it responds again.
 Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   ReportRounds& rounds = context.store->node().report_rounds();
   const bool any = std::ranges::any_of(message.statuses, [](Status status) {
@@ -220,8 +228,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = logged.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = logged.give_up(round);
-    message.load =
-        context.store->node().load(monotonic_now());  // The master may have named victims.
+    // Refresh the load, because the master's reply may have brought new eviction hints.
+    message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };
   return outcome;
@@ -255,8 +263,8 @@ Outcome serve_commit(const RequestContext& context, const wire::Commit& message)
   return put_done(context, *grants, message.end, message.otherwise, damaged);
 }
 
-// reserve → write → commit in one message. Nothing waits: without room it says so, and the client
-// goes the longer way.
+// Handles a small put, which reserves, writes and commits in one message. It never waits for space:
+// the reply reports a shortage, and the client falls back to a separate Reserve.
 Outcome serve_put(const RequestContext& context, wire::Put message, const Arrival& arrival) {
   const uint64_t payload_bytes = arrival.payload_bytes;
   LocalTransport& store = *context.store;
@@ -266,7 +274,7 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
       total != payload_bytes || payload_bytes > wire::kInlineBytesMax ||
       message.parts.size() != message.lengths.size())
     return refused("an inline put that is none");
-  message.attempt = {};  // it ends with its connection: nobody needs to name it
+  message.attempt = {};  // An inline put needs no attempt id, since no later request refers to it.
   const auto grants = store.reserve(put_request(message, store), {});
   if (!store.session().begin_write(*grants)) return refused("a put of a session that is over");
   Outcome outcome;

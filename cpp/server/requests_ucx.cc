@@ -1,4 +1,5 @@
-// A client over UCX: it reads this node's memory by itself, and the node reads what it puts.
+// This file handles the requests of UCX clients. The receiver always starts the transfer: the
+// client reads the node's memory for a get, and the node reads the client's memory for a put.
 #include <algorithm>
 #include <mutex>
 #include <utility>
@@ -12,11 +13,13 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kProbesMax = 8;  // at once, since each takes a thread that puts and the SSD need
+// Concurrent probes are limited, because each occupies a worker thread that puts and SSD reads
+// need.
+constexpr unsigned kProbesMax = 8;
 
 }  // namespace
 
-// One client's side of the exposure.
+// A Reader remembers one client's UCX address, and reads from that client's memory.
 class Reader {
  public:
   explicit Reader(std::shared_ptr<Exposure> node) : node_(std::move(node)) {}
@@ -27,7 +30,8 @@ class Reader {
     if (client_.empty()) client_ = message.address;
     return reached;
   }
-  std::string client() const {  // empty: it has not said how it is reached
+  // Returns the client's UCX address, or an empty string if the client has not sent it yet.
+  std::string client() const {
     const std::lock_guard lock(mutex_);
     return client_;
   }
@@ -60,7 +64,7 @@ class Reader {
  private:
   const std::shared_ptr<Exposure> node_;
   mutable std::mutex mutex_;
-  std::string client_;  // guarded by mutex_
+  std::string client_;  // mutex_ guards this field.
 };
 
 std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node) {
@@ -114,7 +118,7 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    sink->full();  // its own answer has no checksums
+    sink->full();  // The sink's own reply is discarded, because it lacks the checksums.
     return answer_with(fetched);
   });
 }

@@ -16,12 +16,14 @@ constexpr size_t kEventsKept = 1000;
 constexpr size_t kIoThreadsFew = 4, kIoThreadsMax = 64;
 constexpr size_t kSlowThreadsMin = 16, kSlowThreadsMax = 256;
 constexpr size_t kSlowThreadsPerDisk = 8;
-constexpr uint64_t kFirstConnection = uint64_t{1} << 32;  // below are a loop's own names
+// Connection ids start here, because a Loop uses the lower epoll ids for its other descriptors.
+constexpr uint64_t kFirstConnection = uint64_t{1} << 32;
 
 }  // namespace
 
-// A loop sends about 3 GB/s over TCP. Beyond a few, half of the CPUs are left to the engines. A slow
-// thread promotes as much, and waits for its disk half of the time; such a disk gives 7 to 14 GB/s.
+// One I/O thread sends about 3 GB/s over TCP. Beyond four threads, half of the CPUs are left to the
+// inference engines. One worker thread promotes about 3 GB/s and waits for its disk half of the
+// time, while a disk delivers 7 to 14 GB/s, so each disk gets several workers.
 ServerThreads default_threads(unsigned cpus, size_t disks) {
   const size_t io =
       std::min<size_t>(cpus, std::clamp<size_t>(cpus / 2, kIoThreadsFew, kIoThreadsMax));
@@ -154,7 +156,7 @@ void Server::admit(Descriptor socket) {
     wire::encode(header, head);
     const iovec pieces[] = {{head.data(), head.size()},
                             {const_cast<uint8_t*>(reply.body.data()), reply.body.size()}};
-    send_some(socket.fd(), pieces);  // it is closed either way
+    send_some(socket.fd(), pieces);  // The refusal is best effort, since the socket closes anyway.
     return;
   }
   parts_.counters.accepted.fetch_add(1);
@@ -185,7 +187,7 @@ void Server::run_slow_work() {
   }
 }
 
-// ---- what an operator hears --------------------------------------------------------------------
+// ---- log events and counters --------------------------------------------------------------------
 
 void Server::log_event(const std::string& level, const std::string& event,
                        std::vector<std::pair<std::string, std::string>> fields) {

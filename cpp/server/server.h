@@ -1,9 +1,9 @@
-// Serves other processes: listens, deals connections to its loops, and ends sessions whose process
-// is dead. What is served is a Service (service.h); a node's is in requests.h.
+// Server is the network front end of a node or master. It accepts connections, distributes them
+// over its event loops, and ends the sessions of dead processes. A Service (service.h) handles the
+// requests; the node's is in requests.h.
 //
-// Threads: any. Its own: the loops, each with an epoll and the connections dealt to it, and some for
-//   requests that take long.
-// Owns: listeners, loops, sessions.
+// All methods are thread-safe. A Server owns its listeners, its sessions, one thread per event
+// loop, and a pool of worker threads for slow requests.
 #pragma once
 
 #include <condition_variable>
@@ -25,20 +25,21 @@
 namespace kvstore {
 
 struct ServerThreads {
-  unsigned io;    // the loops
-  unsigned slow;  // for requests that take long: above all, those that read from an SSD
+  unsigned io;    // Each I/O thread runs one event loop.
+  unsigned slow;  // Worker threads run slow requests, mainly those that read from an SSD.
 };
 ServerThreads default_threads(unsigned cpus, size_t disks);
 
 struct ServerOptions {
   std::vector<Address> listen;
-  // A node's addresses for its clients. Empty: those of `listen` that name a NIC. A master has none.
+  // A node advertises these addresses to its clients. An empty list selects the `listen` addresses
+  // that belong to a specific NIC. A master passes nullopt.
   std::optional<std::vector<Address>> advertise;
-  std::vector<std::string> nics;  // that clients read over by RDMA
+  std::vector<std::string> nics;  // Clients read by RDMA through these NICs.
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
-  unsigned io_threads = 0;  // 0: by the CPUs that the process may use
-  size_t disks = 0;         // of the node's SSD tier
+  unsigned io_threads = 0;  // Zero derives the number from the CPUs that the process may use.
+  size_t disks = 0;         // The number of disks in the SSD tier sizes the worker pool.
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
   Nanos hello = timing.server.hello;
@@ -53,7 +54,7 @@ struct ServerEvent {
 
 class Server {
  public:
-  // Null with a reason.
+  // Starts a server. On failure, returns null and sets `error`.
   static std::unique_ptr<Server> start(OpenService open, const ServerOptions& options,
                                        std::string* error);
   ~Server();
@@ -61,18 +62,20 @@ class Server {
   Server& operator=(const Server&) = delete;
 
   const std::vector<Address>& addresses() const { return bound_; }
-  const std::deque<PathCounters>& paths() const { return parts_.paths; }  // several, or none
+  // Returns the counters of each network path. The list is empty unless there are several paths.
+  const std::deque<PathCounters>& paths() const { return parts_.paths; }
   const std::deque<PathCounters>& nics() const { return parts_.nics; }
   uint64_t epoch() const { return parts_.epoch; }
   std::vector<std::pair<std::string, uint64_t>> counts() const;
   const Latencies& latencies() const { return parts_.counters.latencies; }
-  // What an operator should hear of; the descriptor is readable while there is something.
+  // Removes and returns the queued log events. event_fd() is readable while there are any.
   std::vector<ServerEvent> take_events();
   int event_fd() const { return events_ready_.fd(); }
   void log_event(const std::string& level, const std::string& event,
                  std::vector<std::pair<std::string, std::string>> fields);
-  void look_again();  // requests that wait may have their answer now
-  // No new connections or requests; what is under way ends. True: all of it did in time.
+  void look_again();  // Wakes the event loops to retry the requests that are waiting.
+  // Stops accepting connections and requests, and lets those in progress finish. Returns true if
+  // all finished before the deadline.
   bool stop(Nanos deadline);
 
  private:
@@ -100,7 +103,7 @@ class Server {
 
   Event events_ready_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the fields below.
   std::deque<ServerEvent> events_;
   uint64_t events_dropped_ = 0;
   std::deque<SlowWork> slow_work_;

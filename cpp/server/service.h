@@ -1,6 +1,6 @@
-// What a server serves, for all its loops and connections know of it: messages in, answers out.
-// Payloads are described, not moved: where the bytes that follow a request shall go, and where
-// those that follow a reply come from.
+// Service is the interface between a server's connections and the node or master behind them:
+// requests go in, and replies come out. A Service moves no payload itself. It only says where a
+// request's payload should be written, and where a reply's payload can be read.
 #pragma once
 
 #include <cstdint>
@@ -18,9 +18,11 @@ namespace kvstore {
 struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
-  std::vector<uint8_t> wire2;         // A connection of wire 2 appends it to the body.
-  std::vector<uint8_t> wire3;         // One of wire 3 appends this too.
-  std::vector<uint8_t> wire4, wire5;  // And so on.
+  // wireN holds the fields added in wire version N. They are appended to the body if the connection
+  // has at least that version.
+  std::vector<uint8_t> wire2;
+  std::vector<uint8_t> wire3;
+  std::vector<uint8_t> wire4, wire5;
   void append_fields(uint16_t version) {
     if (version >= 2) body.insert(body.end(), wire2.begin(), wire2.end());
     if (version >= 3) body.insert(body.end(), wire3.begin(), wire3.end());
@@ -28,17 +30,18 @@ struct Reply {
     if (version >= 5) body.insert(body.end(), wire5.begin(), wire5.end());
   }
   std::vector<std::span<const uint8_t>> payload;
-  std::function<void()> sent;  // called once the payload has left, or never will
-  // Called if the client ends the connection before it sends anything else: perhaps nobody has heard this.
-  // A client ends no connection on which the last it heard was such an answer.
+  std::function<void()> sent;  // `sent` is called once the payload has been sent or abandoned.
+  // `unheard` is called if the client hangs up without sending anything more, which means that it
+  // missed this reply. A client that has received such a reply never closes the connection next.
   std::function<void()> unheard;
-  // `sent` waits until the client has confirmed the reply by a Ping, or its connection has ended.
+  // If `lent` is set, `sent` is delayed until the client confirms receipt by a Ping or disconnects.
   bool lent = false;
-  // The payload of a lent reply lies in this file, which is mapped there. It is sent without a copy.
+  // If `file` is set, the payload is sent from it without a copy. `mapped` is the file's base
+  // address.
   int file = -1;
   const uint8_t* mapped = nullptr;
-  bool none = false;    // the request has no reply
-  bool closes = false;  // a refusal: the connection ends behind it
+  bool none = false;    // If set, nothing is sent, because the request has no reply.
+  bool closes = false;  // If set, the connection closes after this reply, as for a refusal.
 };
 
 template <class Message>
@@ -55,28 +58,29 @@ Reply reply_with(const Message& message) {
 
 struct Outcome;
 
-// Where a request's payload goes: piece after piece, each with the part of a block it belongs to,
-// whose checksum is taken while it is in the cache.
+// A Sink lists the memory ranges that receive a request's payload. Each range belongs to one part
+// of a block, whose checksum is computed while the bytes are still in the CPU cache.
 struct Sink {
   struct Piece {
     std::span<uint8_t> memory;
-    std::optional<uint32_t>* checksum;  // of the part, set when its last piece is full
+    // The part's checksum is stored here once its last piece is filled.
+    std::optional<uint32_t>* checksum;
     bool ends_part;
   };
   std::vector<Piece> pieces;
-  std::function<Outcome()> full;  // all of it has come
-  std::function<void()> broken;   // it never will
+  std::function<Outcome()> full;  // `full` is called when the whole payload has arrived.
+  std::function<void()> broken;   // `broken` is called if the payload will never be complete.
 };
 
-// Fills a sink as its bytes come, and takes the checksums.
+// SinkCursor tracks the write position in a Sink, and computes the checksums as bytes arrive.
 class SinkCursor {
  public:
   explicit SinkCursor(Sink& sink) : sink_(sink) {}
   bool full() const { return piece_ == sink_.pieces.size(); }
-  // Where the next bytes go: this piece's rest, and then sink.pieces[next_piece()...].
+  // Returns the unfilled rest of the current piece. Further bytes go to sink.pieces[next_piece()].
   std::span<uint8_t> here() const { return sink_.pieces[piece_].memory.subspan(used_); }
   size_t next_piece() const { return piece_ + 1; }
-  void advance(uint64_t bytes);  // so many have come, there and in what follows
+  void advance(uint64_t bytes);  // Accounts for received bytes, which may span several pieces.
 
  private:
   Sink& sink_;
@@ -87,27 +91,30 @@ class SinkCursor {
 
 struct Outcome {
   std::optional<Reply> reply;
-  std::optional<Sink> sink;                     // first the payload
-  std::function<std::optional<Reply>()> again;  // no reply yet: ask again, until one comes
-  bool slow = false;                            // `again` takes long: on another thread, once
+  std::optional<Sink> sink;  // A sink is set if the payload must be received before the reply.
+  // If the reply is not ready yet, the connection polls `again` until it returns one.
+  std::function<std::optional<Reply>()> again;
+  bool slow = false;  // If set, `again` may block, and is called once on a worker thread.
 };
 
-// One client's standing here. Threads: any; the requests of one connection come one by one.
+// A Service handles the requests of one client session. It must be thread-safe: each connection
+// sends one request at a time, but a session can have several connections.
 class Service {
  public:
   virtual ~Service() = default;
   virtual Outcome serve(const wire::FrameHeader& header, std::span<const uint8_t> body,
                         Nanos now) = 0;
-  // Completes what the client hears at first; returns the descriptors that go with it.
+  // Fills in the handshake's Welcome message, and returns the file descriptors to pass with it.
   virtual std::vector<int> welcome(wire::Welcome* welcome) const = 0;
-  // The client cannot be reached: what it would only have copied is given back.
+  // Handles the loss of the control connection, by releasing what the client held only for copying.
   virtual void lost() = 0;
-  // Ends, if nothing is left that only the client could give back; else false.
+  // Ends the session and returns true, unless it holds resources that only the client can release.
   virtual bool end_if_idle() = 0;
   virtual void end() = 0;
 };
 
-// For a client of the namespace with this digest. Throws length_error, with why, to refuse it.
+// Creates the Service for a client of the namespace `digest`. To refuse the client, it throws
+// std::length_error with the reason.
 using OpenService = std::function<std::unique_ptr<Service>(
     const std::string& digest, const wire::Hello& hello, bool maps_memory)>;
 
