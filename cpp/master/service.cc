@@ -90,7 +90,7 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
 Outcome locate(Master& master, const std::string& digest, const std::string& tenant,
                wire::Locate message, HitStats::Space& space, uint16_t version, Nanos now) {
   if (!message.groups.empty() && !fits_message(message.keys, message.groups))
-    return refused("a match of groups that is none");
+    return refused("malformed match of KV groups");
   master.note_slow(message.slow, now);
   wire::Located located;
   located.settled = master.settled(now);
@@ -185,7 +185,7 @@ class MasterService final : public Service {
     const auto with = [&]<class Message>(std::optional<Message> message, auto&& use) {
       return message ? use(std::move(*message)) : refused("a malformed message");
     };
-    if (header.payload_bytes > 0) return refused("a payload where none belongs");
+    if (header.payload_bytes > 0) return refused("this message type takes no payload");
     switch (header.type) {
       case wire::Type::kLocate:
         return with(wire::decode<wire::Locate>(body, header.version), [&](wire::Locate message) {
@@ -201,7 +201,7 @@ class MasterService final : public Service {
         return with(wire::decode<wire::ClientCounters>(body, header.version),
                     [&](const wire::ClientCounters& message) {
                       if (!master_->hit_stats.add_client_counters(*space_, message, now))
-                        return refused("a tally that is none");
+                        return refused("malformed ClientCounters");
                       master_->note_complaints(message.complaints, now);
                       for (wire::Prompt prompt : message.prompts) {
                         prompt.tenant = owner_;
@@ -267,7 +267,7 @@ class MasterService final : public Service {
     wire::ClusterNode& self = message.self;
     std::string error;
     if (self.epoch == 0 || self.host.empty() || !Address::parse(self.address, &error))
-      return refused("a node without an epoch, a machine or an address");
+      return refused("a Join needs an epoch, a host and a valid address");
     self.version = version;
     self.counts = {};
     return when_answered(

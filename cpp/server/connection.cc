@@ -325,7 +325,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   }
   auto hello = wire::decode<wire::Hello>(body, wire::kVersionMin);
   if (!hello) {
-    refuse_as(wire::Why::kProtocol, "a hello that is none");
+    refuse_as(wire::Why::kProtocol, "malformed Hello");
     return;
   }
   hello_ = std::move(*hello);
@@ -393,7 +393,7 @@ void Connection::handle_proof(std::span<const uint8_t> body) {
   }
   if (hello_.part_bytes == 0 || hello_.part_bytes > kBlockBytesMax || hello_.record.empty() ||
       (!hello_.digest.empty() && hello_.digest.size() != kKeyBytes)) {
-    refuse_as(wire::Why::kNamespace, "a namespace without a record, or without parts");
+    refuse_as(wire::Why::kNamespace, "invalid namespace record, digest or part size in Hello");
     return;
   }
   if (!hello_.tenant.empty() && (hello_.record != wire::kRecordOfTools || !hello_.digest.empty()) &&
@@ -470,7 +470,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   if (header.type == wire::Type::kSessions) {
     send(body.empty() && header.payload_bytes == 0
              ? reply_with(parts_.peers.list(*peer_, now))
-             : refuse(wire::Why::kProtocol, "a body that is no message of its type"));
+             : refuse(wire::Why::kProtocol, "malformed message body"));
     return;
   }
   const bool is_probe = header.type == wire::Type::kProbe && header.payload_bytes == 0;

@@ -118,7 +118,7 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   return reached;
 } catch (const std::system_error& no_thread) {
   wire::Reached none;
-  none.why = std::string("no thread registers the pool: ") + no_thread.what();
+  none.why = std::string("cannot start a thread to register the pool: ") + no_thread.what();
   return none;
 }
 

@@ -72,7 +72,7 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
   }
   if (!may_name(hello, digest)) {
     entered.refusal =
-        "this tenant has opened 4096 namespaces in a day or 32 sizes of parts here, the most";
+        "this tenant has reached the server's limit of 4096 namespaces a day or 32 sizes of parts";
     return entered;
   }
   try {

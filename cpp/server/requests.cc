@@ -106,7 +106,7 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
 }
 
 Outcome lookup(const RequestContext& context, wire::Lookup message, const Arrival& arrival) {
-  if (message.skip > message.keys.size()) return refused("a look-up that skips beyond its keys");
+  if (message.skip > message.keys.size()) return refused("a Lookup skips more keys than it has");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
   // If no block needs promotion from the SSD, the lookup cannot block and runs on this thread.
@@ -196,7 +196,8 @@ Outcome get_until(const RequestContext& context, const wire::Get& message, Nanos
 }
 
 Outcome get(const RequestContext& context, wire::Get message, const Arrival& arrival) {
-  if (message.room.size() != message.keys.size()) return refused("a get without room for each");
+  if (message.room.size() != message.keys.size())
+    return refused("a Get needs one buffer size per key");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   if (!context.store->any_demoted(message.keys, false))
     return get_until(context, message, arrival.now);
@@ -221,7 +222,7 @@ Outcome read(const RequestContext& context, const wire::Read& message) {
     const auto& item = leases->items[message.first_item + i];
     if (!item || !range.cuts_parts(item->length, item->part_bytes)) continue;
     store.end_read(*leases);
-    return refused("a read of less than whole parts");
+    return refused("a Read must cover whole parts of a block");
   }
   return answer(blocks_of(context, *leases, message.first_item, message.room, range,
                           message.confirms,
@@ -241,7 +242,7 @@ Outcome release(const RequestContext& context, const wire::Release& message) {
 
 Outcome match(const RequestContext& context, const wire::Match& message) {
   if (message.skip > message.keys.size() || message.ranks == 0)
-    return refused("a match that skips beyond its keys, or asks no rank");
+    return refused("a Match skips more keys than it has, or has zero ranks");
   LocalTransport& store = *context.store;
   store.set_block_tokens(message.block_tokens);
   const Matched matched = store.match(message.keys, message.skip, message.ranks);
@@ -250,7 +251,7 @@ Outcome match(const RequestContext& context, const wire::Match& message) {
 }
 
 Outcome match_groups(const RequestContext& context, const wire::MatchGroups& message) {
-  if (!fits_message(message.keys, message.groups)) return refused("a match of groups that is none");
+  if (!fits_message(message.keys, message.groups)) return refused("malformed match of KV groups");
   context.store->set_block_tokens(message.block_tokens);
   wire::GroupsMatched matched = context.store->match_groups(message);
   matched.namespace_version = context.store->version();
@@ -259,17 +260,18 @@ Outcome match_groups(const RequestContext& context, const wire::MatchGroups& mes
 
 Outcome client_counters(const RequestContext& context, const wire::ClientCounters& message) {
   return context.store->try_add_counters(message) ? answer_with(wire::CountersAdded{})
-                                                  : refused("a tally that is none");
+                                                  : refused("malformed ClientCounters");
 }
 
 Outcome chain(const RequestContext& context, const wire::Chain& message, const Arrival& arrival) {
-  if (message.depths.size() != message.keys.size()) return refused("a chain without its depths");
+  if (message.depths.size() != message.keys.size())
+    return refused("a Chain needs one depth per key");
   if (message.hands_over) context.store->begin_handovers();
   return answer_with(context.store->session().name_chain(message, arrival.now));
 }
 
 Outcome explain(const RequestContext& context, const wire::Explain& message) {
-  if (message.ranks == 0) return refused("a question that asks no rank");
+  if (message.ranks == 0) return refused("an Explain needs at least one rank");
   return answer_with(context.store->explain(message.keys, message.ranks));
 }
 
@@ -318,7 +320,7 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   const KeyOperation last = arrival.version < 4   ? KeyOperation::kPrefetch
                             : arrival.version < 5 ? KeyOperation::kUnkeep
                                                   : KeyOperation::kPrefetchLater;
-  if (message.operation > static_cast<uint8_t>(last)) return refused("an operation that is none");
+  if (message.operation > static_cast<uint8_t>(last)) return refused("unknown operation in Apply");
   if (message.hands_over) context.store->begin_handovers();
   Blocks& blocks = context.store->node().blocks();
   for (const BlockKey& key : message.replicas > 1 ? KeySpan(message.keys) : KeySpan())
@@ -443,7 +445,7 @@ void enter(Handlers& handlers, Outcome (*serve_one)(const RequestContext&, Argum
   handlers[static_cast<size_t>(Message::kType)] = [serve_one](const auto& context, auto body,
                                                               const Arrival& arrival) {
     std::optional<Message> message = wire::decode<Message>(body, arrival.version);
-    if (!message) return refused("a body that is no message of its type");
+    if (!message) return refused("malformed message body");
     if constexpr (sizeof...(More) == 0) {
       return serve_one(context, std::move(*message));
     } else {
@@ -550,9 +552,10 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
       usage, audit, leave, settle, serve_reach, serve_fetch, serve_pull, serve_drain, explain,
       watch, chain, match_groups, client_counters);
   const bool carries = header.type == wire::Type::kWrite || header.type == wire::Type::kPut;
-  if (!carries && header.payload_bytes > 0) return refused("a payload where none belongs");
+  if (!carries && header.payload_bytes > 0) return refused("this message type takes no payload");
   const auto type = static_cast<size_t>(header.type);
-  if (type >= handlers.size() || !handlers[type]) return refused("a message that is no request");
+  if (type >= handlers.size() || !handlers[type])
+    return refused("this message type is not a request to a node");
   // Clients before wire version 3 get LRU eviction. They cannot flag the blocks that another policy
   // must not evict early, such as those handed from prefill to decode.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);

@@ -87,7 +87,7 @@ Outcome lend(const RequestContext& context, const wire::Pull& message) {
 }  // namespace
 
 Outcome serve_pull(const RequestContext& context, wire::Pull message) {
-  if (message.keys.size() > wire::kOrderKeysMax) return refused("a pull of more than one order");
+  if (message.keys.size() > wire::kOrderKeysMax) return refused("a Pull has too many keys");
   if (context.store->quick()) return lend(context, message);
   return on_another_thread(
       [context, message = std::move(message)] { return lend(context, message); });

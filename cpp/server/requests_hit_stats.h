@@ -18,8 +18,7 @@ class HitStatsRequests {
     return type == wire::Type::kHitStats || type == wire::Type::kRecord;
   }
   Outcome serve(const wire::FrameHeader& header, Nanos now) {
-    if (header.body_bytes > 0 || header.payload_bytes > 0)
-      return refused("a body that is no message of its type");
+    if (header.body_bytes > 0 || header.payload_bytes > 0) return refused("malformed message body");
     return header.type == wire::Type::kHitStats ? hit_stats() : record(now);
   }
 

@@ -105,10 +105,10 @@ Outcome serve_reserve(const RequestContext& context, const wire::Reserve& messag
                       const Arrival& arrival) {
   LocalTransport& store = *context.store;
   if (!well_formed(message, store.pool_bytes(), store.session().part_bytes()))
-    return refused("a put that is none");
-  if (message.attempt == Id{}) return refused("a put without a name");
+    return refused("malformed Reserve");
+  if (message.attempt == Id{}) return refused("a Reserve needs an attempt id");
   auto grants = store.reserve(put_request(message, store), {});
-  if (grants == nullptr) return refused("a put by a name that is in use, or was given up");
+  if (grants == nullptr) return refused("the put's attempt id is in use or was aborted");
   return granted_in_time(context, grants, message.chain, message.wait_ns, arrival.now);
 }
 
@@ -151,9 +151,9 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
   if (grants != nullptr && message.unasked &&
       std::accumulate(grants->items.begin(), grants->items.end(), uint64_t{0}, add_length) >
           wire::kUnaskedBytesMax)
-    return refused("a write that is too long to come unasked");
+    return refused("a Write this large must wait for the reply to its Reserve");
   if (grants == nullptr || !store.session().begin_write(*grants))
-    return refused("a write to a put that is over");
+    return refused("a Write arrived for a put that has ended");
   Outcome outcome;
   Sink& sink = outcome.sink.emplace();
   const ByteRange range{message.first, message.bytes};
@@ -174,7 +174,7 @@ Outcome begin_write(const RequestContext& context, const wire::Write& message,
   }
   if (!valid || sum(sink.pieces) != payload_bytes.value_or(sum(sink.pieces))) {
     store.end_write(*grants);
-    return refused("a write beyond its blocks");
+    return refused("a Write does not match the reserved blocks");
   }
   sink.full = [context, grants] {
     context.store->end_write(*grants);
@@ -273,10 +273,10 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
   if (!well_formed(message, store.pool_bytes(), store.session().part_bytes()) ||
       total != payload_bytes || payload_bytes > wire::kInlineBytesMax ||
       message.parts.size() != message.lengths.size())
-    return refused("an inline put that is none");
+    return refused("malformed Put");
   message.attempt = {};  // An inline put needs no attempt id, since no later request refers to it.
   const auto grants = store.reserve(put_request(message, store), {});
-  if (!store.session().begin_write(*grants)) return refused("a put of a session that is over");
+  if (!store.session().begin_write(*grants)) return refused("the put's session has ended");
   Outcome outcome;
   Sink& sink = outcome.sink.emplace();
   for (size_t i = 0; i < grants->items.size(); ++i) {

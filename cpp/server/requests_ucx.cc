@@ -84,8 +84,8 @@ Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
   };
   if (context.reader == nullptr) return answer(without_ucx("it was started without --ucx"));
   if (const std::string ours = ucx_settings(kUcxMustAgree); message.settings != ours) {
-    return answer(without_ucx("UCX must be told the same on both sides; the node has \"" + ours +
-                              "\", the client \"" + message.settings + "\""));
+    return answer(without_ucx("UCX settings must be the same on both sides; the node has \"" +
+                              ours + "\", the client \"" + message.settings + "\""));
   }
   Outcome outcome;
   outcome.again = [context, message, arrival, without_ucx]() -> std::optional<Reply> {
