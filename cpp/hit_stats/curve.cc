@@ -201,9 +201,9 @@ void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
     return;
   Nanos held_until = kNever;
   if (!holdings_.holds(key, match.seed)) {
-    const auto departed = eviction_records_.find(block_name(key, match.seed));
-    if (!departed) return;
-    held_until = departed->when + EvictionRecords::kTick / 2;
+    const auto record = eviction_records_.find(block_name(key, match.seed));
+    if (!record) return;
+    held_until = record->when + EvictionRecords::kTick / 2;
   }
   for (Count& count : counts_) {
     if (match.time <= count.time && count.time < held_until) count.blocks += uint64_t{1} << shift;

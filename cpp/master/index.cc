@@ -59,13 +59,13 @@ Index::~Index() {
 
 // ---- incarnations -------------------------------------------------------------------------------
 
-Index::IncarnationState& Index::life(Incarnation incarnation) const {
+Index::IncarnationState& Index::state_of(Incarnation incarnation) const {
   return incarnations_[incarnation / kIncarnationsInBlock].load(
       std::memory_order_acquire)[incarnation % kIncarnationsInBlock];
 }
 
 bool Index::live(Incarnation incarnation) const {
-  return incarnation != kNone && life(incarnation).live.load(std::memory_order_acquire);
+  return incarnation != kNone && state_of(incarnation).live.load(std::memory_order_acquire);
 }
 
 Index::Incarnation Index::begin(NodeNumber node) {
@@ -75,8 +75,8 @@ Index::Incarnation Index::begin(NodeNumber node) {
   std::atomic<IncarnationState*>& block = incarnations_[fresh / kIncarnationsInBlock];
   if (block.load() == nullptr)
     block.store(new IncarnationState[kIncarnationsInBlock], std::memory_order_release);
-  life(fresh).node = node;
-  life(fresh).live.store(true, std::memory_order_release);
+  state_of(fresh).node = node;
+  state_of(fresh).live.store(true, std::memory_order_release);
   incarnations_of_[node].push_back(fresh);
   return fresh;
 }
@@ -84,22 +84,23 @@ Index::Incarnation Index::begin(NodeNumber node) {
 void Index::end(Incarnation incarnation) {
   if (incarnation == kNone) return;
   const std::lock_guard lock(incarnations_mutex_);
-  life(incarnation).live.store(false, std::memory_order_release);
-  std::erase(incarnations_of_[life(incarnation).node], incarnation);
+  state_of(incarnation).live.store(false, std::memory_order_release);
+  std::erase(incarnations_of_[state_of(incarnation).node], incarnation);
   may_have_dead_.store(true);
 }
 
 void Index::strike_off(NodeNumber node) {
   const std::lock_guard lock(incarnations_mutex_);
   for (const Incarnation incarnation : incarnations_of_[node])
-    life(incarnation).live.store(false, std::memory_order_release);
+    state_of(incarnation).live.store(false, std::memory_order_release);
   incarnations_of_.erase(node);
   may_have_dead_.store(true);
 }
 
 void Index::hide(NodeNumber node) {
   const std::lock_guard lock(incarnations_mutex_);
-  for (const Incarnation incarnation : incarnations_of_[node]) life(incarnation).hidden.store(true);
+  for (const Incarnation incarnation : incarnations_of_[node])
+    state_of(incarnation).hidden.store(true);
 }
 
 // ---- one of the tables -------------------------------------------------------------------------
@@ -200,7 +201,8 @@ void Index::add(Table& table, uint64_t hashed, const Event& event) {
   for (ShardReplica& one : replicas.all()) {
     if (!one.is_of(shard)) continue;
     is_known = true;
-    if (one.life == fresh.life || (replaced == nullptr && !live(one.life))) replaced = &one;
+    if (one.incarnation == fresh.incarnation || (replaced == nullptr && !live(one.incarnation)))
+      replaced = &one;
   }
   if (replaced != nullptr) {
     *replaced = fresh;
@@ -218,7 +220,7 @@ void Index::remove(Table& table, uint64_t hashed, const Event& event) {
   if (at == kAbsent || !has_shard(table.entries[at].replicas.all(), shard)) return;
   ShardList& replicas = table.entries[at].replicas;
   replicas.erase_if([&](const ShardReplica& one) {
-    return one.is_of(shard) && (one.life == event.incarnation || !live(one.life));
+    return one.is_of(shard) && (one.incarnation == event.incarnation || !live(one.incarnation));
   });
   table.num_shards -= has_shard(replicas.all(), shard) ? 0 : 1;
   if (replicas.all().empty()) erase(table, at);
@@ -267,7 +269,7 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
 
 // Returns the replica's incarnation, or null if it has ended or (unless `hidden_too`) is hidden.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
-  const IncarnationState& of = life(replica.life);
+  const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
                      (hidden_too || !of.hidden.load(std::memory_order_relaxed));
   return shown ? &of : nullptr;
@@ -413,7 +415,7 @@ std::vector<NodeRun> Index::match(std::span<const BlockKey> keys) const {
 // been erased, and another one shifted into position `at`.
 bool Index::drop_dead(Table& table, uint32_t at) {
   Entry& entry = table.entries[at];
-  const auto is_dead = [&](const ShardReplica& one) { return !live(one.life); };
+  const auto is_dead = [&](const ShardReplica& one) { return !live(one.incarnation); };
   bool any = false;
   while (true) {
     const auto replicas = entry.replicas.all();

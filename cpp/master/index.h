@@ -141,7 +141,7 @@ class Index {
   Table& table_of(uint64_t hash) const { return tables_[hash >> 54]; }
   static uint32_t home(uint64_t hash, uint32_t capacity);
   static uint8_t tag_of(uint64_t hash) { return static_cast<uint8_t>(hash) | 1U; }
-  IncarnationState& life(Incarnation incarnation) const;
+  IncarnationState& state_of(Incarnation incarnation) const;
   bool live(Incarnation incarnation) const;
   uint32_t find(const Table& table, uint64_t hash, const BlockKey& key) const;
   static uint32_t place(Table& table, uint64_t hash, Entry entry);

@@ -15,7 +15,7 @@ namespace kvstore {
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
   // The incarnation identifies the node, and the resync in which it reported the replica (index.h).
-  uint32_t life = kNoIncarnation;
+  uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
   // on_disk is not a bool, because ShardList may overlay it with any byte of its heap header.
   uint8_t on_disk = 0;
@@ -38,7 +38,8 @@ class ShardList {
 
   std::span<ShardReplica> all() {
     if (has_heap()) return {heap().replicas, heap().size};
-    const auto free = std::ranges::find(own_, ShardReplica::kNoIncarnation, &ShardReplica::life);
+    const auto free =
+        std::ranges::find(own_, ShardReplica::kNoIncarnation, &ShardReplica::incarnation);
     return {own_.begin(), free};
   }
   std::span<const ShardReplica> all() const { return const_cast<ShardList*>(this)->all(); }
@@ -81,7 +82,7 @@ class ShardList {
     uint16_t size, capacity;
   };
   using Own = std::array<ShardReplica, 2>;
-  bool has_heap() const { return own_[1].life == kOnHeap; }
+  bool has_heap() const { return own_[1].incarnation == kOnHeap; }
   Heap heap() const { return std::bit_cast<Heap>(own_); }
 
   Own own_{};

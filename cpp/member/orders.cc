@@ -36,7 +36,7 @@ void Orders::follow(std::optional<size_t> leader, uint64_t term) {
   term_ = term;
   ++num_leaders_;
   pulls_.forget();
-  plan_ = {};
+  instructions_ = {};
   scan_ = {};
 }
 
@@ -59,14 +59,15 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
   if (leads && leader_ == master) {
     ReplicationState& state = node_.replication();
     replied_at_ = now;
-    plan_ = std::move(reported.copies);
-    under_replicated_blocks_ = plan_.drain.left;
-    if (!plan_.elsewhere.empty() && drain == state.drain().number)
-      state.note_moved(scan_.number(), scan_.pick_offered(plan_.elsewhere));
-    state.note_drain(drain, plan_.drain);
+    instructions_ = std::move(reported.copies);
+    under_replicated_blocks_ = instructions_.drain.left;
+    if (!instructions_.elsewhere.empty() && drain == state.drain().number)
+      state.note_moved(scan_.number(), scan_.pick_offered(instructions_.elsewhere));
+    state.note_drain(drain, instructions_.drain);
     if (version < 4) state.end_dry_run(wire::DrainStage::kNoMaster);
-    if (plan_.dry_run.number != 0) state.end_dry_run(wire::DrainStage::kDone, plan_.dry_run);
-    if (plan_.scan == 0) scan_ = {};
+    if (instructions_.dry_run.number != 0)
+      state.end_dry_run(wire::DrainStage::kDone, instructions_.dry_run);
+    if (instructions_.scan == 0) scan_ = {};
   } else {
     unfollow(master);
     if (reported.leads && std::exchange(refused_term_, reported.term + 1) != reported.term + 1) {
@@ -81,7 +82,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;
   }
-  const bool has_work = !orders.empty() || plan_.scan != scan_.number();
+  const bool has_work = !orders.empty() || instructions_.scan != scan_.number();
   pulls_.add(std::move(orders));
   return has_work;
 }
@@ -97,26 +98,27 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   const std::lock_guard lock(mutex_);
   // Block accesses go to the leader or, if there is none, to a standby, which also forwards them.
   if (node_.blocks().uses.is_on() && leader_.value_or(master) == master) {
-    node_.blocks().uses.take(std::min(node_.load(now).eviction_age, plan_.eviction_age_min), now,
-                             &delta);
+    node_.blocks().uses.take(std::min(node_.load(now).eviction_age, instructions_.eviction_age_min),
+                             now, &delta);
   }
   if (leader_ != master) return delta;
   delta.dry_run = node_.replication().dry_run().number;
   delta.hot = node_.replication().take_hot();
   delta.done = pulls_.take_done();
-  scan_.offer(plan_, now, &delta);
+  scan_.offer(instructions_, now, &delta);
   return delta;
 }
 
 void Orders::list_blocks(Nanos now) {
   std::unique_lock lock(mutex_);
-  const uint64_t number = plan_.scan, leader = num_leaders_;
+  const uint64_t number = instructions_.scan, leader = num_leaders_;
   if (number == scan_.number()) return;
-  const auto scope = plan_.scans_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
+  const auto scope =
+      instructions_.scans_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
   lock.unlock();
   ReplicaScan scan(number, node_.blocks().replicas.offers(scope, now), now);
   lock.lock();
-  if (leader == num_leaders_ && number == plan_.scan) std::swap(scan_, scan);
+  if (leader == num_leaders_ && number == instructions_.scan) std::swap(scan_, scan);
   node_.report_rounds().wake();
 }
 
@@ -127,12 +129,12 @@ bool Orders::follows(size_t master) const {
 
 bool Orders::busy(size_t master) const {
   const std::lock_guard lock(mutex_);
-  return leader_ == master && plan_.busy;
+  return leader_ == master && instructions_.busy;
 }
 
 bool Orders::offering(size_t master) const {
   const std::lock_guard lock(mutex_);
-  return leader_ == master && plan_.wants_offers && plan_.scan == scan_.number();
+  return leader_ == master && instructions_.wants_offers && instructions_.scan == scan_.number();
 }
 
 uint64_t Orders::under_replicated_blocks() const {

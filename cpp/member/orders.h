@@ -68,7 +68,7 @@ class Orders {
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // The leader's latest instructions are kept here, without their orders.
-  wire::CopyInstructions plan_;
+  wire::CopyInstructions instructions_;
   // The previous leader's count is kept while there is no leader.
   uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;

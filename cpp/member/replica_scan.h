@@ -20,12 +20,12 @@ class ReplicaScan {
   uint64_t number() const { return number_; }
 
   // Adds the next batch of blocks to a report, if the master has asked for more of this scan.
-  void offer(const wire::CopyInstructions& plan, Nanos now, wire::CopyDelta* delta) {
-    if (number_ == 0 || plan.scan != number_ || !plan.wants_offers) return;
+  void offer(const wire::CopyInstructions& instructions, Nanos now, wire::CopyDelta* delta) {
+    if (number_ == 0 || instructions.scan != number_ || !instructions.wants_offers) return;
     delta->scan = number_;
     last_ = next_;
     for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
-                             (plan.counts || bytes < kBatchBytes);) {
+                             (instructions.counts || bytes < kBatchBytes);) {
       wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
       if (next.age > 0) next.age += now - began_;  // A pinned block's age stays zero.
       bytes += next.bytes;

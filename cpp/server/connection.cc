@@ -63,7 +63,7 @@ Connection::~Connection() {
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
-  const bool logged = over();
+  const bool was_over = over();
   // After a failover the client resends its data. The connection therefore counts as ended only
   // once any RDMA read into its slots has finished.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
@@ -72,7 +72,7 @@ Connection::~Connection() {
   if (const auto fetch = fetching_.lock()) *fetch = std::move(ending);
   ending.reset();
   const bool ended = parts_.peers.lost(*peer_, id_);
-  if (!logged && !peer_->listed.of_tool && (ended || control_))
+  if (!was_over && !peer_->listed.of_tool && (ended || control_))
     parts_.log_event("info", ended ? "session ended" : "session without a connection",
                      peer_->named());
   if (ended) parts_.sweep();
@@ -578,9 +578,9 @@ Connection::Step Connection::flush(uint64_t* turn) {
     has_moved();
     *turn -= std::min<uint64_t>(*turn, moved.bytes);
     uint64_t rest = moved.bytes;
-    const uint64_t of_prefix = std::min<uint64_t>(rest, head - out.head);
-    out.head += of_prefix;
-    rest -= of_prefix;
+    const uint64_t head_bytes = std::min<uint64_t>(rest, head - out.head);
+    out.head += head_bytes;
+    rest -= head_bytes;
     while (rest > 0) {
       const uint64_t step =
           std::min<uint64_t>(rest, out.reply.payload[out.piece].size() - out.used);

@@ -224,10 +224,10 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   Outcome outcome;
   outcome.again = [context, message = std::move(message), round = rounds.next(),
                    until = monotonic_now() + rounds.put_wait()]() mutable -> std::optional<Reply> {
-    ReportRounds& logged = context.store->node().report_rounds();
-    message.visible = logged.done(round);
+    ReportRounds& reports = context.store->node().report_rounds();
+    message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
-    if (!message.visible) message.visible = logged.give_up(round);
+    if (!message.visible) message.visible = reports.give_up(round);
     // Refresh the load, because the master's reply may have brought new eviction hints.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
