@@ -6,10 +6,14 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kBytesPerMark = 64 << 10;  // of capacity, for each refusal that is remembered
+// The table of refused blocks has one entry for every 64 KiB of SSD capacity.
+constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-constexpr double kBurst = 600e9;  // The budget is saved up for this long, and that counts as well.
-constexpr double kReusedShare = 1.0 / 16;  // of the capacity
+// Unused write budget accumulates for up to ten minutes. The refill rate is lowered to match, so
+// that a day's writes stay within the budget even after such a burst.
+constexpr double kBurst = 600e9;
+// The write budget reserved for reused blocks is at most this fraction of the SSD capacity.
+constexpr double kReusedShare = 1.0 / 16;
 
 }  // namespace
 

@@ -1,5 +1,7 @@
-// Decides which blocks the SSD tier writes: all by default, and fewer where the operator bounds its
-// wear. Threads: any. It reads no clock: `now` is an argument.
+// Admission decides which evicted blocks are written to the SSD tier. By default it admits all of
+// them. An operator can limit SSD wear with a write budget, or by admitting only reused blocks.
+//
+// Threads: the class is thread-safe. It reads no clock, so callers pass the time as `now`.
 #pragma once
 
 #include <mutex>
@@ -13,26 +15,30 @@ class Admission {
  public:
   struct Options {
     bool only_reused = false;  // A full tier admits only blocks that it has seen twice.
-    double budget = 0;         // drive writes a day; 0 has no bound
+    double budget = 0;         // The write budget is in drive writes per day; 0 means unlimited.
   };
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
-  // A block that was refused before counts as `reused`.
+  // Returns whether the block with the fingerprint `name` may be written. A block that was refused
+  // earlier is treated as reused.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
-  // Takes bytes from the budget, if it has so many. Every write passes here.
+  // Charges a write to the budget, or returns false if too little budget is left. Every write of
+  // blocks must be charged here.
   bool spend(uint64_t bytes, Nanos now);
   void refund(uint64_t bytes);
 
  private:
-  double balance(Nanos now);  // REQUIRES: mutex_
+  double balance(Nanos now);  // REQUIRES: mutex_ is held.
 
   const bool only_reused_;
   const double bytes_per_ns_, balance_max_;
-  const double for_reused_;        // Only reused blocks may take the balance below this.
-  std::mutex mutex_;               // It guards the rest.
-  std::vector<uint16_t> refused_;  // hashes of refused names; a collision overwrites
-  double balance_ = 0;             // It starts empty, so that restarts add nothing.
+  const double for_reused_;  // This many bytes of the budget are reserved for reused blocks.
+  std::mutex mutex_;         // The mutex guards the members below.
+  // This table remembers refused blocks by a 16-bit hash. A collision overwrites the older entry.
+  std::vector<uint16_t> refused_;
+  // The unspent budget, in bytes, starts at zero so that restarting a node gains no extra writes.
+  double balance_ = 0;
   Nanos filled_at_;
 };
 

@@ -24,15 +24,18 @@ namespace {
 constexpr char kMagic[16] = "kvstore blocks";
 constexpr uint32_t kFormat = 1;
 constexpr Nanos kLockTimeout = 2'000 * kMillisecond;
-constexpr uint64_t kFirstRegion = uint64_t{1} << 20;  // the header has room to grow
-constexpr uint64_t kRegionsWanted = 64;               // in a small file; larger ones have more
+// Regions start 1 MiB into the file, which leaves room for the header to grow.
+constexpr uint64_t kFirstRegion = uint64_t{1} << 20;
+// The region size is chosen to give about this many regions. Large files have more, because the
+// region size is capped.
+constexpr uint64_t kRegionsWanted = 64;
 
 struct Header {
   char magic[16];
   uint32_t format;
-  uint32_t checksum;  // of all of it, this being zero
+  uint32_t checksum;  // The CRC32C covers the whole header, with this field set to zero.
   Id id;
-  uint32_t file;  // of so many
+  uint32_t file;  // `file` is the file's index among the `num_files` files of a version 0.1 tier.
   uint32_t num_files;
   uint64_t region_bytes;
   uint64_t num_regions;
@@ -46,7 +49,8 @@ uint32_t checksum_of(Header header) {
 
 std::string mib(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
-// It begins neither as ours do, nor with the zeros of one whose header was never written.
+// Returns whether the file belongs to another program. A kvstore file starts with the magic string,
+// or with zeros if its header was never written.
 bool is_foreign(int descriptor) {
   const DiskMemory memory(kDiskAlign);
   const std::span<uint8_t> page = memory.bytes();
@@ -59,10 +63,12 @@ uint64_t region_bytes_of(uint64_t file_bytes) {
   return std::clamp(std::bit_floor(file_bytes / kRegionsWanted), kRegionBytesMin, kRegionBytesMax);
 }
 
-// A lock belongs to the open file, so a child that kept the descriptor would keep the lock after
-// its parent's death.
+// A forked child must close all locked block files. An flock() belongs to the open file, so an
+// inherited descriptor would keep the file locked after the parent has died.
 std::mutex locked_mutex;
-std::set<int>& locked_files() {  // guarded by locked_mutex; lives to the very end
+// Returns the descriptors of all locked block files. The set is never destroyed, so it stays usable
+// during exit. REQUIRES: locked_mutex is held.
+std::set<int>& locked_files() {
   static auto* const files = new std::set<int>();
   return *files;
 }
@@ -111,7 +117,8 @@ std::unique_ptr<DiskFile> DiskFile::open(const std::string& folder, uint64_t byt
   if (!file->open_locked(folder, failure) || !file->allocate(bytes, failure)) return nullptr;
   if (file->read_header()) return file;
   int error = file->reinitialize();
-  if (error == EINVAL && file->direct_) {  // Some file systems refuse O_DIRECT only now.
+  if (error == EINVAL && file->direct_) {
+    // Some file systems accept O_DIRECT in open(), and reject it only at the first I/O.
     file->direct_ = false;
     fcntl(file->descriptor_, F_SETFL, fcntl(file->descriptor_, F_GETFL) & ~O_DIRECT);
     if (file->read_header()) return file;
@@ -129,7 +136,8 @@ DiskFile::~DiskFile() {
   if (descriptor_ < 0) return;
   {
     const std::lock_guard lock(locked_mutex);
-    if (locked_files().erase(descriptor_) == 0) return;  // This is a child, which has closed it.
+    // In a forked child, the fork handler has already closed the descriptor.
+    if (locked_files().erase(descriptor_) == 0) return;
   }
   unlock();
   close(descriptor_);
@@ -142,12 +150,13 @@ bool DiskFile::open_locked(const std::string& folder, Failure* failure) {
     return device_failed(failure, folder + ": cannot be made", errno);
   path_ = folder + "/blocks";
   descriptor_ = open_for_this_process(path_, O_DIRECT);
-  if (descriptor_ < 0 && errno == EINVAL) {  // a file system without it
+  if (descriptor_ < 0 && errno == EINVAL) {  // The file system does not support O_DIRECT.
     direct_ = false;
     descriptor_ = open_for_this_process(path_, 0);
   }
   if (descriptor_ < 0) return device_failed(failure, path_ + ": cannot be opened", errno);
-  // The kernel may still be closing what a killed owner had in flight.
+  // Locking is retried for a while, because a killed process holds its file lock until the kernel
+  // has finished its pending I/O.
   const Nanos until = monotonic_now() + kLockTimeout;
   while (flock(descriptor_, LOCK_EX | LOCK_NB) != 0) {
     if (errno != EWOULDBLOCK && errno != EINTR)
@@ -170,15 +179,16 @@ bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
     return failed(failure, path_ + " is not a store's file; move it away, or name another folder");
   if (found.st_size > size && ftruncate(descriptor_, size) != 0)
     return device_failed(failure, path_ + ": cannot be made shorter", errno);
-  // Asked first: some file systems give all they have before they find that it does not suffice.
-  // Others tell no size at all.
+  // Free space is checked before fallocate(), which on some file systems fills the whole disk
+  // before it fails. The check is skipped if the file system reports no size.
   struct statvfs disk {};
   const uint64_t had = static_cast<uint64_t>(found.st_blocks) * 512;
   const bool fits = fstatvfs(descriptor_, &disk) != 0 || disk.f_blocks == 0 ||
                     disk.f_bavail * disk.f_frsize + had >= bytes;
   int error = ENOSPC;
   if (fits) error = fallocate(descriptor_, 0, 0, size) == 0 ? 0 : errno;
-  if (error == EOPNOTSUPP) error = ftruncate(descriptor_, size) == 0 ? 0 : errno;  // It has holes.
+  // A file system without fallocate() gets a sparse file instead.
+  if (error == EOPNOTSUPP) error = ftruncate(descriptor_, size) == 0 ? 0 : errno;
   if (error == 0) return true;
   const bool full = error == ENOSPC || error == EDQUOT || error == EFBIG;
   device_failed(failure, path_ + (full ? ": no room for " : ": cannot get ") + mib(bytes), error);

@@ -1,9 +1,12 @@
-// The file of one disk of the SSD tier, allocated whole in the folder given for it.
+// DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
-// Its header has the disk's id, the size of its regions, and the number of the journal's last change
-// that made something go: an older journal would bring it back.
-// Threads: everything is constant after open() and reinitialize(), but what write_number() writes.
-// Owns: the descriptor, and by it the lock that keeps a second owner out. A forked child has neither.
+// The file header stores the disk's id, its region size, and the number of the last journal
+// transaction that removed something. A journal with a lower number is rejected at startup, because
+// it would bring removed blocks back.
+//
+// Threads: after open() and reinitialize(), only the header changes, and a mutex guards it.
+// Ownership: the object owns the file descriptor, and with it the file lock that keeps other stores
+// out. A forked child inherits neither.
 #pragma once
 
 #include <cstdint>
@@ -22,9 +25,11 @@ inline constexpr uint64_t kDiskBytesMin = 16 * kRegionBytesMin;
 class DiskFile {
  public:
   struct Failure {
-    std::string why;         // a person can act on it
-    bool of_device = false;  // else the folder is somebody else's
-    bool is_dead = false;    // The device has failed, and is not only full or missing.
+    std::string why;  // This error message is written for the operator.
+    // `of_device` is true for a disk or file system error, and false for a configuration error,
+    // such as a folder that another store is using.
+    bool of_device = false;
+    bool is_dead = false;  // The disk is broken, as opposed to full or missing.
   };
   static std::unique_ptr<DiskFile> open(const std::string& folder, uint64_t bytes,
                                         Failure* failure);
@@ -32,8 +37,9 @@ class DiskFile {
   DiskFile(const DiskFile&) = delete;
   DiskFile& operator=(const DiskFile&) = delete;
 
-  // Version 0.1 made one set of several files: they share an id and the journal of file 0, and take
-  // the regions in turn. Now each file is a set of its own.
+  // Found holds the file header as it was at startup. `file` and `num_files` exist for version 0.1,
+  // which spread regions round-robin over several files that shared one id and the journal of file
+  // 0. Later versions give each file its own id and journal.
   struct Found {
     Id id;
     uint32_t file = 0;
@@ -42,19 +48,24 @@ class DiskFile {
     uint64_t num_regions = 0;
     uint64_t number = 0;
   };
-  const Found& found() const { return found_; }  // the header at the start
+  const Found& found() const { return found_; }
   const Id& id() const { return id_; }
-  bool direct() const { return direct_; }  // past the page cache
+  bool direct() const { return direct_; }  // Returns whether I/O uses O_DIRECT.
   uint64_t region_bytes() const { return region_bytes_; }
   uint32_t num_regions() const { return num_regions_; }
   int descriptor() const { return descriptor_; }
   uint64_t offset_of(uint32_t region) const;
-  static uint64_t spare_page();  // to try the disk by
+  // Returns the offset of an unused page, which health probes write to.
+  static uint64_t spare_page();
   void unlock() const;
-  // These return 0, or an errno.
-  int reinitialize();  // a new id, which no journal has
-  int void_header();   // The file gets another identity on the disk, and keeps its own here.
-  int write_number(uint64_t number);  // It only grows. The header then has today's sizes too.
+  // The next four methods return 0 on success, or an errno value.
+  int reinitialize();  // Gives the file a new id, so that no existing journal matches it.
+  // Writes a random id to the header, so that the next start discards all blocks. id() is
+  // unchanged.
+  int void_header();
+  // Stores a journal transaction number in the header, along with the current region size and
+  // count. Does nothing unless the number is higher than the stored one.
+  int write_number(uint64_t number);
   int sync() const;
 
  private:
@@ -68,7 +79,7 @@ class DiskFile {
   int descriptor_ = -1;
   Found found_;
   Id id_;
-  std::mutex number_mutex_;  // guards the next one, once it is open
+  std::mutex number_mutex_;  // The mutex guards number_ once open() has returned.
   uint64_t number_ = 0;
   uint64_t region_bytes_ = 0;
   uint32_t num_regions_ = 0;

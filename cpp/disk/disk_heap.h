@@ -1,4 +1,6 @@
-// Frees the records of a region so that the process shrinks. Threads: any.
+// The functions in this file free the block records of a disk region and return their memory to the
+// OS.
+// Threads: any thread may call them.
 #pragma once
 
 #include <cstddef>
@@ -6,11 +8,12 @@
 
 namespace kvstore {
 
-// Gives the whole pages within these bytes back to the system. They read as zeros afterwards.
+// Returns all whole pages in this range to the OS. Those pages read as zeros afterwards.
 void return_pages(void* memory, size_t bytes);
 
-// malloc keeps what is freed for the thread that took it. The threads of a start take no more, so
-// without this the heap doubled while their regions were replaced.
+// Frees a vector or string, and returns its pages to the OS. malloc keeps freed memory in the arena
+// of the allocating thread, and the threads that restore records at startup never allocate again.
+// With a plain free, the heap doubled as the restored regions were replaced.
 template <class List>
 void free_with_pages(List* list) {
   static_assert(std::is_trivially_destructible_v<typename List::value_type>);

@@ -16,10 +16,10 @@
 namespace kvstore {
 namespace {
 
-constexpr int kThreads = 16;  // so many requests are in flight
+constexpr int kThreads = 16;  // Each thread runs one request, so this is also the queue depth.
 constexpr std::chrono::seconds kEndTimeout{2};
 
-// All of it, whatever the system cuts it into; an errno.
+// Runs a request to completion, continuing after short reads and writes. Returns 0 or an errno.
 int move_bytes(const DiskRequest& request) {
   uint64_t done = 0;
   while (done < request.memory.size()) {
@@ -30,19 +30,20 @@ int move_bytes(const DiskRequest& request) {
                                         : pread(request.file, memory, left, at);
     if (moved < 0 && errno == EINTR) continue;
     if (moved < 0) return errno;
-    if (moved == 0) return EIO;  // the file has become shorter
+    if (moved == 0) return EIO;  // The file was truncated.
     done += static_cast<uint64_t>(moved);
   }
   return 0;
 }
 
-// A thread for each request in flight: works everywhere.
+// ThreadQueue is the portable fallback for io_uring: a pool of threads that do blocking I/O.
 class ThreadQueue final : public DiskQueue {
  public:
   ThreadQueue() : shared_(std::make_shared<Shared>()) {
     try {
       for (int i = 0; i < kThreads; ++i) {
-        // They outlive the queue where a disk hangs: what they use is theirs too.
+        // The threads share ownership of their state, because they outlive the queue if a disk
+        // hangs.
         std::thread([shared = shared_] { serve(*shared); }).detach();
         const std::lock_guard lock(shared_->mutex);
         ++shared_->num_threads;
@@ -66,7 +67,7 @@ class ThreadQueue final : public DiskQueue {
  private:
   struct Shared {
     std::mutex mutex;
-    // Guarded by mutex.
+    // The mutex guards the members below.
     std::deque<DiskRequest> waiting;
     int num_threads = 0;
     bool ending = false;
@@ -85,7 +86,7 @@ class ThreadQueue final : public DiskQueue {
     std::unique_lock lock(shared.mutex);
     while (true) {
       shared.wanted.wait(lock, [&] { return shared.ending || !shared.waiting.empty(); });
-      if (shared.waiting.empty()) break;  // what was started is finished first
+      if (shared.waiting.empty()) break;  // A stopping queue first finishes all submitted requests.
       {
         const DiskRequest request = std::move(shared.waiting.front());
         shared.waiting.pop_front();
@@ -107,7 +108,8 @@ DiskMemory::DiskMemory(size_t bytes)
     : size_(bytes),
       memory_(nullptr, Free{std::align_val_t{bytes < kDiskPage ? kDiskAlign : kDiskPage}}) {
   memory_.reset(static_cast<uint8_t*>(operator new(bytes, memory_.get_deleter().alignment)));
-  if (bytes >= kDiskPage) madvise(memory_.get(), bytes, MADV_HUGEPAGE);  // refused: only slower
+  // Huge pages are only an optimization, so a failure of madvise() is ignored.
+  if (bytes >= kDiskPage) madvise(memory_.get(), bytes, MADV_HUGEPAGE);
 }
 
 void DiskMemory::Free::operator()(uint8_t* memory) const { operator delete(memory, alignment); }
@@ -119,7 +121,7 @@ std::shared_ptr<DiskMemory> DiskMemories::take(size_t bytes) {
     const std::lock_guard lock(mutex_);
     const auto at = std::find_if(spare_.rbegin(), spare_.rend(), [&](const auto& spare) {
       return spare->bytes().size() == wanted;
-    });  // from the last
+    });  // The backward search prefers the most recently returned buffer.
     if (at != spare_.rend()) {
       memory = std::move(*at);
       spare_.erase(std::next(at).base());

@@ -1,8 +1,9 @@
-// Reads and writes of files past the page cache, many in flight.
+// DiskQueue runs many direct-I/O reads and writes concurrently, using io_uring or a thread pool.
 //
-// Threads: any; `done` is called on one of the queue's, once, and must be short.
-// Owns: nothing of a request but its `done`. What that holds lives until the disk has answered,
-//   also where nobody waits any more: a late answer finds its memory.
+// Threads: any thread may submit requests. A request's `done` callback runs exactly once, on a
+// thread of the queue, and must return quickly.
+// Ownership: the queue owns only the callback, and keeps it until the I/O completes. The callback
+// should capture the owner of the buffer, so that the buffer stays valid after a caller times out.
 #pragma once
 
 #include <cstddef>
@@ -16,18 +17,19 @@
 
 namespace kvstore {
 
-inline constexpr size_t kDiskAlign = 4096;  // of offsets, sizes and addresses
-// Memory of this size and more is made of huge pages: the kernel pins each page of a request, which
-// took an eighth of a get's processor time with small ones.
+// Direct I/O needs offsets, sizes and addresses that are multiples of this alignment.
+inline constexpr size_t kDiskAlign = 4096;
+// I/O buffers of at least this size use huge pages. The kernel pins every page of a request, and
+// with 4 KiB pages that took an eighth of a get's CPU time.
 inline constexpr uint64_t kDiskPage = uint64_t{2} << 20;
 inline constexpr uint64_t disk_aligned(uint64_t bytes) {
   return (bytes + kDiskAlign - 1) / kDiskAlign * kDiskAlign;
 }
 
-// Memory a disk can read from and write to; its pages stay its own when it is used again.
+// DiskMemory is a buffer that is aligned for direct I/O. Its pages stay resident when it is reused.
 class DiskMemory {
  public:
-  explicit DiskMemory(size_t bytes);  // throws bad_alloc
+  explicit DiskMemory(size_t bytes);  // Throws bad_alloc if the allocation fails.
   std::span<uint8_t> bytes() const { return {memory_.get(), size_}; }
 
  private:
@@ -39,19 +41,19 @@ class DiskMemory {
   std::unique_ptr<uint8_t, Free> memory_;
 };
 
-// Such memory for who needs much of it for a moment. It comes back when the last who has it lets
-// go.
+// DiskMemories is a pool of large, short-lived I/O buffers. A buffer returns to the pool when its
+// last shared_ptr is destroyed.
 class DiskMemories : public std::enable_shared_from_this<DiskMemories> {
  public:
   explicit DiskMemories(size_t kept_max) : kept_max_(kept_max) {}
-  std::shared_ptr<DiskMemory> take(size_t bytes);  // at least so many
+  std::shared_ptr<DiskMemory> take(size_t bytes);  // Returns a buffer of at least this size.
 
  private:
   void give(std::unique_ptr<DiskMemory> memory);
 
-  const size_t kept_max_;  // bytes
+  const size_t kept_max_;  // The pool caches at most this many bytes of unused buffers.
   std::mutex mutex_;
-  std::vector<std::unique_ptr<DiskMemory>> spare_;  // guarded by mutex_, as the next
+  std::vector<std::unique_ptr<DiskMemory>> spare_;  // mutex_ guards spare_ and kept_.
   size_t kept_ = 0;
 };
 
@@ -60,18 +62,21 @@ struct DiskRequest {
   bool write = false;
   uint64_t offset = 0;
   std::span<uint8_t> memory;
-  std::function<void(int error)> done;  // an errno; 0: all of it was moved
+  // The callback receives 0 if all bytes were transferred, and otherwise an errno value.
+  std::function<void(int error)> done;
 };
 
 class DiskQueue {
  public:
-  // Waits a moment for what is in flight; a disk that hangs keeps its threads and memory.
+  // Waits up to two seconds for pending requests. If the disk hangs, the threads and buffers of
+  // those requests outlive the queue.
   virtual ~DiskQueue() = default;
-  virtual const char* name() const = 0;  // "io_uring" or "threads"
+  virtual const char* name() const = 0;  // Returns "io_uring" or "threads".
   virtual void start(std::vector<DiskRequest> requests) = 0;
 };
 
 std::unique_ptr<DiskQueue> open_thread_queue();
-std::unique_ptr<DiskQueue> open_uring_queue();  // null: not built in, or the system forbids it
+// Returns null if the build lacks liburing, or the system does not allow io_uring.
+std::unique_ptr<DiskQueue> open_uring_queue();
 
 }  // namespace kvstore

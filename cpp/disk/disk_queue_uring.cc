@@ -1,5 +1,5 @@
-// One ring of the kernel for all requests (disk_queue.h). KVSTORE_IO_URING is set where the build
-// has found liburing.
+// This file implements DiskQueue with one io_uring per queue. The build defines KVSTORE_IO_URING if
+// it finds liburing.
 #include "disk/disk_queue.h"
 
 #ifdef KVSTORE_IO_URING
@@ -23,7 +23,7 @@ constexpr std::chrono::seconds kRingTimeout{2};
 
 class UringQueue final : public DiskQueue {
  public:
-  // Null if the system has no rings for us.
+  // Returns null if io_uring is unavailable to this process.
   static std::unique_ptr<DiskQueue> open() {
     auto shared = std::make_shared<Shared>();
     if (io_uring_queue_init(kRingEntries, &shared->ring, 0) != 0) return nullptr;
@@ -35,7 +35,8 @@ class UringQueue final : public DiskQueue {
   ~UringQueue() override {
     std::unique_lock lock(shared_->mutex);
     shared_->ending = true;
-    shared_->waiting.push_back(nullptr);  // an answer in any case: it ends the thread
+    // A null request becomes a no-op, whose completion wakes the reaper thread so that it can exit.
+    shared_->waiting.push_back(nullptr);
     hand_over(*shared_);
     shared_->ended.wait_for(lock, kRingTimeout, [this] { return shared_->over; });
   }
@@ -55,28 +56,31 @@ class UringQueue final : public DiskQueue {
     DiskRequest request;
     uint64_t moved = 0;
   };
-  // Outlives the queue where a disk hangs.
+  // The queue shares this state with its reaper thread, which outlives the queue if a disk hangs.
   struct Shared {
     ~Shared() {
       if (open) io_uring_queue_exit(&ring);
     }
     io_uring ring{};
     bool open = false;
-    // Raised before requests go to the kernel, read when answers come from it: what one thread
-    // wrote the other sees, whatever the kernel promises.
+    // This counter is incremented before each submission and read after each completion. That makes
+    // the submitter's writes visible to the reaper thread without relying on the kernel's ordering.
     std::atomic<uint64_t> handed_over{0};
-    std::mutex mutex;  // one thread fills the ring at a time; another empties it
-    // Guarded by mutex.
+    // The mutex serializes submissions. Only the reaper thread reads completions.
+    std::mutex mutex;
+    // The mutex guards the members below.
     std::deque<std::unique_ptr<Moving>> waiting;
-    unsigned in_flight = 0;  // no more than the ring has entries: its answers fit, too
+    // At most kRingEntries requests are in flight, so the completion queue cannot overflow.
+    unsigned in_flight = 0;
     bool ending = false;
     bool over = false;
     std::condition_variable ended;
   };
   explicit UringQueue(std::shared_ptr<Shared> shared) : shared_(std::move(shared)) {}
 
-  // Linux 5.1 to 5.5 have rings without our two operations, and a seccomp filter may allow a ring
-  // but not its use. Only a kernel that gets to a read complains of its file.
+  // Returns whether the ring supports reads. Linux 5.1 to 5.5 lack the read and write operations,
+  // and a seccomp filter may allow creating a ring but not using it. The probe reads from an
+  // invalid descriptor: EBADF proves that the kernel attempted the read.
   static bool reads(io_uring& ring) {
     io_uring_prep_read(io_uring_get_sqe(&ring), -1, nullptr, 0, 0);
     if (io_uring_submit(&ring) != 1) return false;
@@ -89,7 +93,7 @@ class UringQueue final : public DiskQueue {
     return known;
   }
 
-  // REQUIRES: shared.mutex held.
+  // Submits as many waiting requests as fit into the ring. REQUIRES: shared.mutex is held.
   static void hand_over(Shared& shared) {
     while (!shared.waiting.empty() && shared.in_flight < kRingEntries) {
       prepare(shared, shared.waiting.front().release());
@@ -98,10 +102,11 @@ class UringQueue final : public DiskQueue {
     }
     shared.handed_over.fetch_add(1, std::memory_order_release);
     while (io_uring_sq_ready(&shared.ring) > 0 && io_uring_submit(&shared.ring) < 0)
-      std::this_thread::yield();  // the kernel is short of memory
+      std::this_thread::yield();  // Submission fails while the kernel is short of memory.
   }
 
-  // The rest of `moving`; null: a word to the thread that empties the ring.
+  // Fills a submission entry for the remaining bytes of a request. A null request becomes a no-op
+  // that wakes the reaper thread.
   static void prepare(Shared& shared, Moving* moving) {
     io_uring_sqe* const entry = io_uring_get_sqe(&shared.ring);
     if (moving == nullptr) {
@@ -120,20 +125,22 @@ class UringQueue final : public DiskQueue {
     io_uring_sqe_set_data(entry, moving);
   }
 
-  // False: a part of it is still to be moved.
+  // Handles a completion. Returns false if the rest of the request must be submitted again.
   static bool finish(Moving& moving, int moved) {
-    // The last: the thread that had handed it over has ended.
+    // The kernel reports ECANCELED if the submitting thread has exited, so that is retried too.
     if (moved == -EINTR || moved == -EAGAIN || moved == -ECANCELED) return false;
     if (moved > 0) moving.moved += static_cast<uint64_t>(moved);
     if (moved > 0 && moving.moved < moving.request.memory.size()) return false;
-    moving.request.done(moved > 0 ? 0 : moved == 0 ? EIO : -moved);  // 0: the file is shorter now
+    // A result of 0 bytes means that the file was truncated, which is reported as EIO.
+    moving.request.done(moved > 0 ? 0 : moved == 0 ? EIO : -moved);
     return true;
   }
 
   static void reap(Shared& shared) {
     while (true) {
       io_uring_cqe* answer = nullptr;
-      if (io_uring_wait_cqe(&shared.ring, &answer) != 0) continue;  // a signal
+      // The wait is repeated if a signal interrupts it.
+      if (io_uring_wait_cqe(&shared.ring, &answer) != 0) continue;
       shared.handed_over.load(std::memory_order_acquire);
       std::unique_ptr<Moving> moving(static_cast<Moving*>(io_uring_cqe_get_data(answer)));
       const int moved = answer->res;

@@ -11,12 +11,15 @@ constexpr const char* kHistoryKey = "history";
 
 }  // namespace
 
-// The line does not have the last run's number, which is the journal's own.
+// The stored history lacks the final transaction number of the last run, so the constructor takes
+// it from the journal's "number" entry.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    if (!disk.on()) write();  // It waits for a master, and this start may fail before its run.
+    // An offline disk is waiting for a master, and startup may fail before begin_run() is called.
+    // The fact that the disk was emptied is therefore journaled right away.
+    if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {
     runs_.resize(

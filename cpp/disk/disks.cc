@@ -6,16 +6,18 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kDisksMax = 256;  // DiskRef::disk
+constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-constexpr uint64_t kSpareRegions = kFreeAhead + 2;  // of a disk; the last ones are partly filled
+// A save at shutdown cannot count on this many regions of each disk: some are freed in advance, and
+// the last ones are only partly filled.
+constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
   const auto now = std::chrono::system_clock::now().time_since_epoch();
   return static_cast<uint64_t>(std::chrono::duration_cast<std::chrono::microseconds>(now).count());
 }
 
-// One more region costs it no block.
+// Returns whether the disk can fill another region without evicting a block.
 bool has_space(const std::unique_ptr<Regions>& disk) {
   return disk->free_bytes() > kFreeAhead * disk->file().region_bytes();
 }
@@ -74,7 +76,7 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // A stream keeps a region from the others, so a small disk has few of them.
+  // Each write stream occupies a region of its own, so a small disk allows only a few streams.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =
@@ -88,14 +90,16 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
-  // Full disks take turns, but the one with the oldest blocks goes first, so that all evict at one age.
+  // Disks are tried round-robin. Among full disks, the one with the oldest blocks goes first, so
+  // that all disks evict at about the same age.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];
     turns.emplace_back(disk.free_bytes() > 0 ? 0 : disk.next_victim(), step);
   }
   std::ranges::sort(turns);
-  for (const bool needs_space : {true, false}) {  // A new disk fills before the others lose blocks.
+  // The first pass tries only disks with free space, so a new disk fills up before others evict.
+  for (const bool needs_space : {true, false}) {
     for (const auto& [oldest, step] : turns) {
       const size_t next = (filling + step) % size();
       if (needs_space && !has_space(disks_[next])) continue;
@@ -144,7 +148,7 @@ uint64_t Disks::free_bytes() const {
 }
 
 bool Disks::behind() const {
-  // As reserve() chooses: among the disks with space, if there are any.
+  // Like reserve(), this check ignores full disks as long as any disk has free space.
   const bool needs_space = std::ranges::any_of(disks_, has_space);
   bool any = false;
   for (const auto& disk : disks_) {
@@ -173,7 +177,7 @@ void Disks::finish(Nanos deadline) {
   wait_for_journals(deadline);
 }
 
-// ---- the rest ----------------------------------------------------------------------------------
+// ---- maintenance and statistics -----------------------------------------------------------------
 
 bool Disks::on() const {
   return std::ranges::any_of(disks_, [](const auto& disk) { return disk->on(); });

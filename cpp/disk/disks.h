@@ -1,9 +1,11 @@
-// The SSD tier: disks (regions.h) that are written in turn, a region each, and that fail alone.
+// Disks combines the disks of the SSD tier (regions.h). Writes rotate among the disks, one region
+// at a time. Each disk has its own file, I/O queue and journal, and fails independently.
 //
-// Every disk has its own file, queue and journal. A removal cannot reach a disk that is missing or
-// whose journal fails, so the others' journals then call that disk stale, and a start empties it.
+// A disk that is missing, or whose journal fails, cannot record removals. The other disks' journals
+// then mark it as stale, and the next start empties it (disks_journal.cc). Blocks are addressed by
+// DiskRef here; node/tier_index.h finds them by key.
 //
-// Threads: any. mutex_ comes before a disk's own. node/tier_index.h finds a block by its key.
+// Threads: the class is thread-safe. mutex_ must be locked before the mutex of any single disk.
 #pragma once
 
 #include <functional>
@@ -24,92 +26,120 @@
 namespace kvstore {
 
 struct DiskOptions {
-  std::vector<std::string> folders;  // one a device
-  uint64_t bytes = 0;                // of each
-  bool io_uring = true;              // where there is one
-  bool journal = false;              // somebody keeps them, and answers journaled()
+  std::vector<std::string> folders;  // Each folder should be on a different disk.
+  uint64_t bytes = 0;                // This capacity applies to each disk.
+  bool io_uring = true;  // If io_uring is disabled or unavailable, a thread pool does the I/O.
+  // If `journal` is set, the caller writes each disk's journal, and confirms each transaction with
+  // Regions::journaled().
+  bool journal = false;
   Admission::Options admission{};
-  uint64_t batch = 0;  // of this moment; with it, the order of use outlives a restart
+  // `batch` is the current value of the node's logical clock (BatchClock). If it is nonzero,
+  // last-access times are journaled, so that the LRU order survives a restart.
+  uint64_t batch = 0;
 };
 
 class Disks {
  public:
-  // Null with a reason, if no disk works or a folder is somebody else's. `queue` is for the first
-  // disk; without one it is the best that the system has. If all devices have failed, `dead` says why.
+  // Opens all disks. Returns null and sets `error` if no disk works, or if a folder belongs to
+  // another store or program. If every disk is broken, `dead` also receives the reasons. `queue`
+  // overrides the first disk's I/O queue, which by default is the best one available.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
                                      std::unique_ptr<DiskQueue> queue = nullptr,
                                      std::vector<std::string>* dead = nullptr);
-  size_t size() const { return disks_.size(); }  // of those that could be opened
+  size_t size() const { return disks_.size(); }  // Counts only the disks that could be opened.
   Regions& disk(size_t number) const { return *disks_.at(number); }
   Regions& of(DiskRef ref) const { return *disks_[ref.disk]; }
-  const std::vector<std::string>& missing() const { return missing_; }  // why, for each other one
+  // Returns an error message for each disk that could not be opened.
+  const std::vector<std::string>& missing() const { return missing_; }
 
   // ---- write
-  // None: too large, beyond the budget, or all disks are off; with `later`, there will be room when
-  // one has caught up. Blocks of one stream share regions; stream 0 is the common one.
+  // Reserves space for a block. Returns nullopt if the block is too large, the write budget is
+  // spent, or all disks are offline. If the disks are only backlogged, it also sets `*later`, and
+  // the caller may retry. Blocks with the same `stream` share regions; 0 is the default stream.
   std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
   bool admits(uint64_t name, bool reused);
   bool admits_all() const { return admission_->admits_all(); }
   bool has_budget() const { return admission_->has_budget(); }
-  uint64_t free_bytes() const;  // that it takes before it loses blocks
-  Stamp next_victim() const;    // the last use of the oldest block that is no victim yet
-  bool behind() const;          // who asks for room is told `later`
-  // It grows when behind() may have ended.
+  uint64_t free_bytes() const;  // Returns how much the tier can still store without evicting.
+  // Returns the last-access time of the oldest block that has not been chosen for eviction yet.
+  Stamp next_victim() const;
+  // Returns whether the disks are backlogged, so that reserve() would ask the caller to retry.
+  bool behind() const;
+  // Returns a counter that increases whenever a write backlog may have cleared.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
-  uint64_t bytes_to_save() const;  // A save of more would evict blocks that it has written.
-  void finish(Nanos deadline);     // what is filling is written as it is, and all of it journaled
-  void passed_over() { ++passed_over_; }  // a block that went without
+  // Returns how many bytes of DRAM blocks a shutdown can save to the SSD tier. Writing more would
+  // evict blocks that were just saved.
+  uint64_t bytes_to_save() const;
+  // Flushes partly filled regions, and waits until they are written and journaled.
+  void finish(Nanos deadline);
+  // Counts a block that was evicted without demotion because the disks were backlogged.
+  void passed_over() { ++passed_over_; }
 
   // ---- read
-  bool on() const;                                                // any disk
-  uint64_t switches() const { return common_->switches.load(); }  // how often one went off or on
-  void read(std::span<const DiskFound> wanted, const TierReader& reader);  // many at once
+  bool on() const;  // Returns whether at least one disk is online.
+  // Returns how many times a disk has gone offline or come online.
+  uint64_t switches() const { return common_->switches.load(); }
+  // Reads the blocks concurrently, and passes each result to `reader`.
+  void read(std::span<const DiskFound> wanted, const TierReader& reader);
 
   // ---- the journals (disks_journal.cc)
-  // The namespace has this version, or a newer one: older blocks are gone.
+  // Records a namespace's version in every journal, so that cleared blocks are not restored.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  void note(const std::string& key, const std::string& value);  // in every journal
-  // Until no restart can bring back what went so far. False at the deadline, and at once while the
-  // only journal hangs.
+  void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
+  // Waits until all removals so far are durable, so that a restart cannot undo them. Returns false
+  // at the deadline, or immediately if the only usable journal is hung.
   bool wait_journaled(Nanos deadline);
   enum class Restored : uint8_t {
-    kKept,     // the journal goes on
-    kMoved,    // from the one journal of a set of files; what this folder had is void
-    kRefused,  // the journal is not this file's, or older than it
-    kStale,    // the disk has missed removals
+    kKept,  // The disk keeps its blocks and its journal.
+    // The blocks are restored from the shared journal of a version 0.1 tier, and any journal in
+    // this disk's own folder is discarded.
+    kMoved,
+    kRefused,  // The disk starts empty, because its journal is outdated or belongs to another file.
+    kStale,    // The disk starts empty, because it has missed removals.
     kLeftOut
   };
   struct Restoring {
     Restored outcome = Restored::kLeftOut;
-    std::optional<size_t> journal{};  // the disk whose journal has this one's regions, if any
-    uint64_t step = 0;                // as of Regions::begin_restore()
+    // `journal` is the index of the disk whose journal lists the blocks to restore, if there is
+    // one.
+    std::optional<size_t> journal{};
+    // Regions::restore() must be given the journal's regions in groups of this size.
+    uint64_t step = 0;
   };
-  // Decides by the journals' lines that belong to no region which disks keep their blocks. A disk
-  // without a journal is left out for good. Regions::restore() and end_restore() follow.
+  // Decides which disks keep their blocks at startup. `heads` holds each journal's disk-wide
+  // entries. A disk without a journal stays offline for the lifetime of this object. The caller
+  // then calls Regions::restore() and Regions::end_restore().
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
-  // A disk without a journal has no history, and restores no block either.
-  const std::map<size_t, DiskRuns>& runs() const { return runs_; }  // by disk
+  // Returns the run history of each disk, by disk index. A disk without a journal has no history,
+  // and restores no blocks.
+  const std::map<size_t, DiskRuns>& runs() const { return runs_; }
   std::map<size_t, DiskRuns>& runs() { return runs_; }
 
-  // ---- the rest
+  // ---- maintenance and statistics
   std::optional<Regions::Leaving> leaving(const Regions::Spaces& over_quota, Stamp in_use_since);
-  // Returns false if the region needs no packing, or that has failed. Else it becomes ready by itself.
+  // Compacts a fragmented region, which becomes ready for new blocks when the write completes.
+  // Returns false if the region needs no compaction, or if compaction fails.
   bool pack(const Regions::Leaving& leaving, Nanos deadline);
-  void hold_back();  // Off until go_on(): what is there may have been cleared elsewhere.
+  // Takes all disks offline until go_on(), because the cluster may have removed their blocks while
+  // this node was down.
+  void hold_back();
   void go_on();
-  void close();  // for good: another store may have the folders
+  void close();  // Takes all disks offline for good, so that another store can use the folders.
   void follow(const PlanTerms& terms) { common_->follow(terms); }
   void end_plans() { common_->plans_ended.store(true); }
-  // Until there may be something to do for leaving(), or a disk went on or off, or the time is over.
+  // Waits until leaving() may have blocks to evict, a disk goes offline or online, or `until`
+  // passes.
   void wait_for_work(Nanos until) { common_->wait_for_work(until); }
   void want_work() { common_->want_work(); }
   void wake();
-  void look_after();  // A disk that does not answer goes off; one that does goes on again.
+  void look_after();  // Takes hung disks offline, and brings recovered disks back online.
   DiskUsage usage() const;
-  std::string name() const { return disks_[0]->name(); }  // of the way to the disks
+  std::string name() const { return disks_[0]->name(); }  // Returns the I/O backend's name.
   uint64_t region_bytes() const { return disks_[0]->file().region_bytes(); }
-  std::string audit(uint64_t known) const;  // blocks by the table
+  // Describes the first inconsistency found, or returns an empty string. `known` is the number of
+  // SSD blocks according to the node's index.
+  std::string audit(uint64_t known) const;
 
  private:
   Disks() = default;
@@ -118,7 +148,8 @@ class Disks {
   bool wait_for_journals(Nanos deadline);
   bool void_all();
   bool any_other_on(const Regions& disk) const;
-  void report_to_others(const Regions& disk, bool stale);  // REQUIRES: mutex_
+  // Marks `disk` as stale or current in the other disks' journals. REQUIRES: mutex_ is held.
+  void report_to_others(const Regions& disk, bool stale);
   void keep_stale_marks();
   void note_peers(const std::set<std::string>& known,
                   const std::vector<std::optional<JournalTable>>& heads);
@@ -128,16 +159,16 @@ class Disks {
   std::vector<std::string> missing_;
   std::unique_ptr<Admission> admission_;
   const Nanos opened_at_ = monotonic_now();
-  std::map<size_t, DiskRuns> runs_;  // It is constant after begin_restore().
-  bool unjournaled_ = false;         // No disk has a journal. It is constant after begin_restore().
+  std::map<size_t, DiskRuns> runs_;  // The map does not change after begin_restore().
+  bool unjournaled_ = false;  // begin_restore() sets this flag, once, if no disk has a journal.
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
   std::atomic<bool> reported_too_large_{false};
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
-  std::array<size_t, kStreamsMax> filling_{};  // the disk of each stream
-  std::vector<bool> stale_;                    // by disk: the others say so
+  // mutex_ guards the members below.
+  std::array<size_t, kStreamsMax> filling_{};  // filling_[s] is the disk that stream s writes to.
+  std::vector<bool> stale_;  // stale_[i] is true if the other journals mark disk i as stale.
   bool voided_ = false;
 };
 

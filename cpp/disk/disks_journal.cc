@@ -1,4 +1,11 @@
-// What the disks' journals have in common: the versions of namespaces, and which disks are stale.
+// This file maintains the entries that all disks' journals share: namespace versions and stale
+// marks. A stale mark keeps a removed block from reappearing:
+//
+//   1. Disk A holds block X, and goes offline.
+//   2. A client removes X, but A's journal cannot record that.
+//   3. Disk B's journal marks A as stale, and the removal returns.
+//   4. If A recovers and its journal catches up, the mark is cleared. If the node restarts first,
+//      it finds the mark and empties A.
 #include <algorithm>
 #include <set>
 #include <utility>
@@ -8,7 +15,7 @@
 namespace kvstore {
 namespace {
 
-// The value of a peer's line, whose key is 'p' and its id.
+// A journal stores one of these two states for every other disk, under the key 'p' + disk id.
 constexpr uint64_t kCurrent = 1;
 constexpr uint64_t kStale = 2;
 
@@ -20,7 +27,8 @@ bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
          journal_number(table, "number") >= header.number;
 }
 
-// The journal that speaks of this file: its own, or that of the set to which it belonged.
+// Returns the index of the disk whose journal describes disk `number`, if any. That is normally the
+// disk itself, but in a version 0.1 tier all disks share the journal of the first file.
 std::optional<size_t> journal_of(const Disks& disks, size_t number,
                                  const std::vector<std::optional<JournalTable>>& heads) {
   const DiskFile::Found& header = disks.disk(number).file().found();
@@ -76,8 +84,8 @@ bool Disks::wait_journaled(Nanos deadline) {
   return unjournaled_ ? void_all() : wait_for_journals(deadline);
 }
 
-// No journal can record a removal. A new identity makes the next start empty the disk instead, and
-// its header needs no free space.
+// Makes removals durable when no disk has a journal. Each file header gets a new id, so the next
+// start empties the disk. Rewriting a header works even on a full file system.
 bool Disks::void_all() {
   const std::lock_guard lock(mutex_);
   voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
@@ -105,7 +113,9 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
   std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
-  std::set<std::string> absent;  // keys of the peers that any journal knows; those here go below
+  // `absent` collects every disk that any journal mentions. note_peers() later exempts those that
+  // are present.
+  std::set<std::string> absent;
   std::set<std::string> stale;
   unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);
   for (size_t i = 0; i < size(); ++i) {

@@ -1,4 +1,5 @@
-// Blocks are read for promotion: from the region's memory, or from the disks, many at once (disks.h).
+// This file implements Disks::read(), which reads many blocks concurrently for promotion to DRAM.
+// Blocks that are not on disk yet are served from their region's write buffer.
 #include <algorithm>
 #include <new>
 #include <utility>
@@ -8,35 +9,39 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kReadWindow = uint64_t{32} << 20;  // in flight for one call
-constexpr Nanos kLook = 50 * kMillisecond;            // whether the call was stopped
+// A read() call submits no more requests while it has this many bytes in flight.
+constexpr uint64_t kReadWindow = uint64_t{32} << 20;
+constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancellation this often.
 
-// Neighbours on the disk, as a chain's blocks are, come by one request of up to so many bytes.
+// Blocks that are adjacent on disk, as those of one prompt usually are, are read with a single
+// request of up to this size.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
-// A block goes straight into its target if the pieces are this long on average. Shorter requests
-// cost more than the copy that they save.
+// A block is read directly into its destination if the destination's pieces average at least this
+// size. With smaller pieces, the extra requests cost more than a copy from a buffer.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
-// Requests start when so many bytes are prepared, since finding the next targets may take long.
+// Requests are submitted as soon as this many bytes are prepared, because allocating the next
+// destinations may be slow.
 constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
 
 using Result = TierReader::Result;
 
-// Blocks [first, end) of a call, which lie side by side in one region.
+// A ReadChunk covers blocks [first, end) of a read() call, which are adjacent in one region.
 struct ReadChunk {
   size_t first = 0;
   size_t end = 0;
   uint32_t disk = 0;
-  uint64_t offset = 0;  // in the region
+  uint64_t offset = 0;  // The offset is relative to the start of the region.
   uint64_t length = 0;
   std::shared_ptr<void> owner{};
   std::span<uint8_t> bytes{};
-  Result result = Result::kMissed;  // unless there is an error
+  Result result = Result::kMissed;  // The result is valid only if `error` is 0.
   bool from_disk = false;
   int error = 0;
 };
 
-// Returns the part of each piece that a read of this length fills, or none if it needs a buffer.
+// Returns the ranges of `target` that a direct read of `length` bytes fills. The result is empty if
+// the pieces are too small or misaligned, in which case the read needs a bounce buffer.
 std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, uint64_t length) {
   std::vector<std::span<uint8_t>> pieces;
   if (length < kDirectBytesMin * target.pieces.size()) return {};
@@ -50,7 +55,8 @@ std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, 
   return pieces;
 }
 
-// Outlives its call where a disk is late.
+// Arrivals collects the completed chunks of one read() call. The I/O callbacks share ownership of
+// it, because a slow disk may complete a request after the call has returned.
 class Arrivals {
  public:
   struct Awaited {
@@ -75,10 +81,10 @@ class Arrivals {
  private:
   std::mutex mutex_;
   std::condition_variable any_;
-  std::vector<ReadChunk> stretches_;  // guarded by mutex_
+  std::vector<ReadChunk> stretches_;  // mutex_ guards this list.
 };
 
-// Short reads share a huge page.
+// Landing hands out bounce buffers for reads. Small reads share one huge page.
 class Landing {
  public:
   explicit Landing(DiskMemories& memories) : memories_(memories) {}
@@ -103,7 +109,7 @@ class Landing {
   std::span<uint8_t> left_;
 };
 
-// One call of Disks::read().
+// DiskRead holds the state of one Disks::read() call.
 class DiskRead {
  public:
   DiskRead(Disks& disks, DiskMemories& memories, std::span<const DiskFound> wanted,
@@ -123,7 +129,8 @@ class DiskRead {
   }
 
  private:
-  uint64_t awaited_bytes() const {  // Nobody waits for a disk that has gone off.
+  // Returns the bytes in flight on online disks. A read does not wait for an offline disk.
+  uint64_t awaited_bytes() const {
     uint64_t bytes = 0;
     for (size_t i = 0; i < disks_.size(); ++i) bytes += disks_.disk(i).on() ? in_flight_[i] : 0;
     return bytes;
@@ -178,7 +185,7 @@ class DiskRead {
     return chunk.length;
   }
 
-  // Returns the memory that the disk fills: the block's target, or else a buffer.
+  // Returns the memory to read into: the block's destination if possible, or else a bounce buffer.
   std::vector<std::span<uint8_t>> give_destination(const TierReader::Target& target,
                                                    ReadChunk* chunk) {
     if (auto pieces = direct_pieces(target, chunk->length); !pieces.empty()) {
@@ -192,7 +199,8 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // A chain is evicted from its tail, so the next block may lie before this one.
+  // Extends the chunk by the following blocks as long as they are adjacent on disk. A chain is
+  // evicted last block first, so the chunk may also grow towards lower offsets.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {
@@ -215,7 +223,10 @@ class DiskRead {
     for (size_t i = chunk.first; i < chunk.end; ++i) {
       const DiskFound& block = wanted_[i];
       Result result = chunk.error != 0 ? Result::kLost : chunk.result;
-      // A block that has left or moved meanwhile may have been overwritten.
+      // Reads take no lock on their blocks, so each block is checked again afterwards:
+      //   1. A read of block X starts.
+      //   2. X is evicted or moved, and another block overwrites its place.
+      //   3. The read completes with the wrong bytes, so X must count as a miss.
       if (chunk.from_disk && !disk.source_of(block).offset) result = Result::kMissed;
       taken_[i] = true;
       reader_.take(i, result,
@@ -230,9 +241,10 @@ class DiskRead {
   const TierReader& reader_;
   Landing landing_;
   const std::shared_ptr<Arrivals> arrivals_ = std::make_shared<Arrivals>();
-  size_t next_ = 0;  // The blocks before this one are prepared.
+  size_t next_ = 0;  // `next_` is the index of the first block that has not been prepared yet.
   std::vector<bool> taken_ = std::vector<bool>(wanted_.size());
-  std::vector<uint64_t> in_flight_ = std::vector<uint64_t>(disks_.size());  // bytes, by disk
+  // in_flight_[i] is the number of bytes that this call is reading from disk i.
+  std::vector<uint64_t> in_flight_ = std::vector<uint64_t>(disks_.size());
 };
 
 }  // namespace

@@ -1,4 +1,5 @@
-// The keys and values of a disk's journal. docs/ssd.md lists them.
+// The functions in this file encode and decode the keys and values of a disk's journal (see
+// docs/ssd.md).
 #pragma once
 
 #include <cstdint>
@@ -13,10 +14,11 @@
 namespace kvstore {
 
 using JournalTable = std::map<std::string, std::string>;
-// All lines ('r', 'u' and 'x') of some regions. The values stay where the journal has them.
+// RegionLines holds all journal entries (keys 'r', 'u' and 'x') of a group of regions. The values
+// point into memory that the journal owns.
 using RegionLines = std::map<std::string, std::string_view>;
 
-// A letter, then numbers whose order is that of their bytes.
+// Returns the letter followed by the big-endian region number, so that keys sort by region.
 inline std::string journal_key(char letter, uint32_t region) {
   std::string key(1, letter);
   for (int shift = 24; shift >= 0; shift -= 8) key.push_back(static_cast<char>(region >> shift));

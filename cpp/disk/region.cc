@@ -39,7 +39,7 @@ DiskRegion::Gaps DiskRegion::find_gaps(uint64_t region_bytes, bool without_victi
 
 void DiskRegion::drop_unused_tails() {
   std::string used;
-  used.reserve(tails.size());  // Nothing throws after this.
+  used.reserve(tails.size());  // Reserving up front ensures that the loop below cannot throw.
   for (DiskPlace& place : places) {
     if (!place.live()) continue;
     const size_t before = std::exchange(place.tail, static_cast<uint32_t>(used.size()));

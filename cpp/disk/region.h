@@ -1,5 +1,6 @@
-// The records of one region of a disk: its blocks, and the gaps between them. It does no I/O.
-// Threads: the mutex of the disk (regions.h) guards all of it.
+// DiskRegion tracks the blocks in one region of a disk, and the gaps between them. A region is the
+// unit in which the SSD tier writes and reuses space. This file does no I/O.
+// Threads: callers must hold the disk's mutex (regions.h).
 #pragma once
 
 #include <memory>
@@ -13,14 +14,15 @@
 
 namespace kvstore {
 
-// The record of a block. Its checksums and then its text are in the region's `tails`.
+// DiskPlace is the fixed-size record of a block on disk. The block's checksums and text key vary in
+// length, and are stored in DiskRegion::tails at offset `tail`.
 struct DiskPlace {
-  // A block can be read unless it is gone, and a use makes it retained again.
+  // A block is readable in every state except kGone. An access resets its state to kRetained.
   enum class Fate : uint8_t {
     kGone,
     kRetained,  // The block stays when its region is reused.
-    kVictim,    // The block goes when its region is reused.
-    kLeaving    // The region is being reused, and the journal is told to forget the block.
+    kVictim,    // The block is evicted when its region is reused.
+    kLeaving    // The region is being reused, and the block is being deleted from the journal.
   };
   bool live() const { return fate != Fate::kGone; }
   uint32_t disk_bytes() const { return static_cast<uint32_t>(disk_aligned(length)); }
@@ -28,46 +30,47 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  uint64_t generation = 0;  // The region had this life when the block came.
+  uint64_t generation = 0;  // The block was added in this generation of its region.
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
   uint32_t tail = 0, num_parts = 0, text_bytes = 0;
-  uint32_t heap_index = 0;  // ReuseOrder finds a retained block by it.
+  uint32_t heap_index = 0;  // `heap_index` is a retained block's index in its ReuseOrder heap.
   uint8_t replicas = 1;
   bool kept : 1 = false;
-  bool touched : 1 = false;  // The block was used after it came.
+  bool touched : 1 = false;  // The block has been accessed since it was added.
   Fate fate = Fate::kGone;
   EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
 struct DiskRegion {
   enum class State : uint8_t {
-    kReady,    // Its gaps may be filled.
+    kReady,    // The region's gaps are available for new blocks.
     kFilling,  // New blocks are gathered in `memory`.
     kWriting,
-    kKept,    // All its blocks are on the disk.
+    kKept,    // All of the region's blocks are on disk.
     kLost,    // The new blocks could not be written.
-    kLeaving  // Its victims go once the journal has forgotten them.
+    kLeaving  // The region's victims are evicted once they have been deleted from the journal.
   };
   struct Range {
     uint32_t bytes = 0, offset = 0;
     auto operator<=>(const Range&) const = default;
   };
-  using Gaps = std::set<Range>;  // The smallest gap is the first.
+  using Gaps = std::set<Range>;  // Gaps are sorted by size, smallest first.
 
   static size_t tail_bytes(const BlockRecord& record) {
     return record.parts.size() * sizeof(uint32_t) + record.text.size();
   }
-  // Returns how many bytes of these gaps blocks of this size can fill.
+  // Returns how many bytes of the gaps can be filled with whole blocks of `block_bytes`.
   static uint64_t usable_bytes(const Gaps& gaps, uint64_t block_bytes);
 
   uint64_t retained_bytes() const;
-  // Returns the gaps that the region has now, or will have once its victims are gone.
+  // Returns the region's free ranges. With `without_victims`, blocks that were chosen for eviction
+  // count as free space.
   Gaps find_gaps(uint64_t region_bytes, bool without_victims) const;
   void drop_unused_tails();
-  // Takes room from the smallest gap that has it, and returns the new block's position.
+  // Reserves space in the smallest gap that fits, and returns the new block's index in `places`.
   std::optional<uint32_t> reserve(uint64_t bytes);
-  void add(uint32_t position, const BlockRecord& record);  // It may throw bad_alloc.
+  void add(uint32_t position, const BlockRecord& record);  // May throw bad_alloc.
   bool is_written(const DiskPlace& place) const { return place.generation <= written_generation; }
   bool is_buffered(const DiskPlace& place) const {
     return memory != nullptr && (!is_written(place) || packed_for != 0);
@@ -77,31 +80,42 @@ struct DiskRegion {
            (state == State::kLost && place.live() && is_buffered(place));
   }
   BlockRecord record(const DiskPlace& place, bool with_parts) const;
-  RegionTable table(bool with_parts) const;  // It has the blocks that a restart is to find.
+  RegionTable table(bool with_parts) const;  // Lists the blocks that a restart should restore.
 
   State state = State::kReady;
-  uint64_t generation = 0;  // Each filling begins a new life.
-  uint64_t written_generation =
-      0;              // The disk has the blocks up to this life, which the journal names.
-  uint32_t live = 0;  // blocks
+  uint64_t generation = 0;  // The region gets a new generation each time it starts filling.
+  // Blocks up to this generation are on disk. The region's journal entries carry this number.
+  uint64_t written_generation = 0;
+  uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
-  // One allocation for all blocks: a new thread's heap grows by a system call for each 4 KiB.
+  // This string holds the checksums and text keys of all blocks. One allocation per block would be
+  // slow, because a new thread's heap needs a system call for every 4 KiB that it grows.
   std::string tails;
-  uint64_t protected_until = 0;  // in lives
-  bool uses_changed = false;     // since the journal was told
-  bool has_spared = false;       // The journal has forgotten a block that stays after all.
+  // The region is reused only as a last resort until the tier's generation counter reaches this
+  // value.
+  uint64_t protected_until = 0;
+  // `uses_changed` is set if last-access times, replica counts or pins are newer than the
+  // journal's.
+  bool uses_changed = false;
+  // `has_spared` is set if a victim was deleted from the journal and then saved by an access. The
+  // region must then be journaled again.
+  bool has_spared = false;
 
-  // These hold while the region is leaving or ready.
-  uint64_t forgotten_by = 0;  // The journal's transaction of this number forgets the victims.
-  uint64_t room_bytes = 0;    // New blocks will find about this much room.
-  uint64_t packed_for = 0;    // A block of this size needs the region packed (regions_packing.cc).
+  // The next three fields are valid in the states kLeaving and kReady.
+  uint64_t forgotten_by = 0;  // The journal transaction with this number deletes the victims.
+  uint64_t room_bytes = 0;    // `room_bytes` estimates the space available for new blocks.
+  // If `packed_for` is nonzero, the region must be compacted to fit a block of this size.
+  uint64_t packed_for = 0;
 
-  // These hold while the region is filled and written.
-  std::shared_ptr<DiskMemory> memory;  // New blocks have the same offsets here as on the disk.
+  // The remaining fields are valid in the states kFilling and kWriting.
+  // Blocks have the same offsets in this write buffer as in the region on disk.
+  std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
-  std::vector<Range> unwritten;  // Adjacent blocks share one range.
-  uint32_t next_position = 0;    // No earlier position is given to a new block.
-  uint32_t open = 0;             // blocks that are reserved, and neither committed nor aborted yet
+  // The listed ranges still have to be written. Adjacent blocks are merged into one range.
+  std::vector<Range> unwritten;
+  uint32_t next_position = 0;  // The search for an unused entry of `places` resumes at this index.
+  // `open` counts the blocks that are reserved but not yet committed or aborted.
+  uint32_t open = 0;
 };
 
 }  // namespace kvstore

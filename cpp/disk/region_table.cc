@@ -91,7 +91,7 @@ std::string RegionTable::encode_uses(const StampClock& clock) const {
   return bytes;
 }
 
-// Both tables are in the order of their positions.
+// REQUIRES: `lines` is sorted by position, because entries are matched by binary search.
 void RegionTable::decode_uses(std::string_view bytes, const StampClock& clock) {
   RecordReader reader(bytes);
   uint32_t format = 0, position = 0;

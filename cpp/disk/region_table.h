@@ -1,4 +1,5 @@
-// What the journal says of one region: its blocks, in bytes. Documented in docs/ssd.md.
+// RegionTable lists the blocks of one disk region, and serializes that list for the journal.
+// docs/ssd.md describes the format.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +12,9 @@
 
 namespace kvstore {
 
-// A batch and the wall clock's microseconds at one moment. If both are 0, last uses are not kept.
+// StampClock pairs a reading of the node's logical clock with the wall-clock time in microseconds,
+// so that last-access times can be converted across a restart. If both are 0, the times are not
+// saved.
 struct StampClock {
   uint64_t batch = 0, wall = 0;
 };
@@ -24,15 +27,17 @@ struct RegionTable {
   };
   uint64_t generation = 0;
   std::vector<Line> lines;
-  std::deque<std::string> spaces;  // after decode(): what the records point to
+  // After decode(), the records point to the namespace digests in this list.
+  std::deque<std::string> spaces;
 
   std::string encode() const;
-  // False: damaged, or of another format.
+  // Returns false if the bytes are corrupt or have an unknown format.
   bool decode(std::string_view bytes);
-  // What changes while a region is kept: its blocks' last uses, replication factors and pins.
+  // Serializes the metadata that can change after a region is written: last-access times,
+  // replication factors and persistent pins.
   std::string encode_uses(const StampClock& clock) const;
-  void decode_uses(std::string_view bytes,
-                   const StampClock& clock);  // It ignores another life's.
+  // Applies the output of encode_uses(), unless it belongs to another generation of the region.
+  void decode_uses(std::string_view bytes, const StampClock& clock);
 };
 
 }  // namespace kvstore

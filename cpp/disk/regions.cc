@@ -10,12 +10,16 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-constexpr uint32_t kInMemoryMax = 3;  // regions filling, or on their way to the disk
-// Of a region that is written: who reads, and the journal, would stand behind all of it.
+// `kInMemoryMax` limits the write buffers per disk, that is, the regions being filled or written.
+constexpr uint32_t kInMemoryMax = 3;
+// A region is written in pieces of this size, so that reads and journal writes do not queue behind
+// a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
-constexpr size_t kRegionsAheadMax = 8;   // that are ready or leaving, however short their gaps are
-constexpr uint64_t kSetAsideShare = 16;  // A region with less room is written at once.
+// At most this many regions are freed in advance, even if their gaps add up to little space.
+constexpr size_t kRegionsAheadMax = 8;
+// A region stays open for smaller blocks only if at least 1/16 of it is still usable.
+constexpr uint64_t kSetAsideShare = 16;
 
 }  // namespace
 
@@ -91,7 +95,8 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
         room = take_room(filling_[stream], length);
       *later = !room && may_begin;
     } catch (const std::bad_alloc&) {
-      *later = false;  // Memory is short, and the writes in `out` must start all the same.
+      // The exception must not escape, because the writes collected in `out` still have to start.
+      *later = false;
     }
   }
   start(std::move(out));
@@ -108,7 +113,7 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
               region.memory};
 }
 
-// The regions that the streams are filling count as one.
+// For the limit on write buffers, all regions that streams are currently filling count as one.
 bool Regions::writes_enough() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
   return num_in_memory_ + 1 >=
@@ -122,7 +127,7 @@ uint64_t Regions::smallest_block() const {
 
 bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   while (!ready_.empty() && !writes_enough()) {
-    common_->want_work();  // The next region may have to be made ready.
+    common_->want_work();  // The tier's background thread may have to free another region.
     const uint32_t number = ready_.front();
     Region& region = regions_[number];
     Region::Gaps gaps = region.find_gaps(file_->region_bytes(), false);
@@ -150,8 +155,8 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// A hybrid model has blocks of several sizes. Gaps that are too short for a large block stay open
-// for the small ones, while the stream goes on in another region.
+// Takes a stream's region away after a block did not fit. Hybrid models have blocks of several
+// sizes, so a region with enough space left stays open for smaller blocks. Otherwise it is written.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -212,7 +217,8 @@ void Regions::write_out(uint32_t number, Requests* out) {
   write_pieces(std::make_shared<Writing>(number), out);
 }
 
-// After close() the rest stays unwritten, and the region never counts as written.
+// Queues the next writes of a region. After close(), the remaining pieces are skipped, and the
+// region never counts as written.
 void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* out) {
   Region& region = regions_[writing->region];
   const auto has_more = [&] {
@@ -292,7 +298,8 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// The region's free room counts towards its next reuse only in whole blocks of this size.
+// Makes a region a candidate for reuse. Its free space is rounded down to a multiple of
+// `block_bytes` when candidates are ranked.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -371,8 +378,8 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    regions_[ref.region].places[ref.position].eviction_class =
-        eviction_class;  // It stays a victim.
+    // A block that was already chosen for eviction remains a victim.
+    regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);
   }
@@ -406,7 +413,7 @@ Regions::Source Regions::source_of(const DiskFound& block) const {
   return {nullptr, file_->offset_of(block.ref.region)};
 }
 
-// ---- out ---------------------------------------------------------------------------------------
+// ---- eviction and removal -----------------------------------------------------------------------
 
 const Regions::Place* Regions::place(DiskRef ref) const {
   if (ref.region >= regions_.size()) return nullptr;
@@ -476,7 +483,8 @@ bool Regions::is_leaving(DiskRef ref) const {
 void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
   Region& region = regions_[number];
-  if (region.packed_for != 0) {  // Packing has failed, for example for lack of a write budget.
+  if (region.packed_for != 0) {
+    // Compaction has failed, perhaps for lack of write budget, so blocks are evicted to make a gap.
     order_.force_gap(number, region.packed_for);
     region.packed_for = 0;
     is_packing_ = false;
@@ -493,7 +501,7 @@ void Regions::make_ready(uint32_t number) {
   free_with_pages(&region.tails);
 }
 
-// ---- the rest ----------------------------------------------------------------------------------
+// ---- maintenance and statistics -----------------------------------------------------------------
 
 void Regions::wake() {
   const std::lock_guard lock(mutex_);

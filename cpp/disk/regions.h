@@ -1,17 +1,23 @@
-// One disk of the SSD tier (disks.h): blocks in regions of a file. A region is
-// reused around the blocks that stay, which reuse_order.h chooses.
+// Regions manages one disk of the SSD tier (disks.h). The disk's file is divided into regions of
+// equal size. When a region is reused, only the victims chosen by reuse_order.h are evicted, and
+// new blocks fill the gaps between the remaining ones.
 //
-// Life of a region:
-//   ready → filling: new blocks for its gaps are gathered in memory → writing → kept: on the disk
-//         → leaving: the journal forgets its victims, then they go → ready
-// Life of a block in it: reserve() → its bytes are copied there → commit() or abort(); then read(),
-//   from memory or disk, until erase().
+// A region cycles through these states:
+//   1. Ready: its gaps are available.
+//   2. Filling: new blocks are collected in a write buffer.
+//   3. Writing: the buffer is being written.
+//   4. Kept: all of its blocks are on disk.
+//   5. Leaving: its victims are deleted from the journal, and then evicted.
 //
-// What a restart needs goes to the journal (kvstore/journal.py) as changes of a table of keys and
-// values. Nothing waits for it while regions are ready, but who removes.
+// To add a block, call reserve(), copy the bytes, and call commit() or abort(). A committed block
+// is readable, from the write buffer or the disk, until erase().
 //
-// Threads: any; one mutex, the innermost lock, and never held while the disk works.
-// Owns: the file, the memory of what is not on the disk yet, and one record a block.
+// The metadata that a restart needs goes to a key-value journal (kvstore/journal.py). As long as a
+// region is ready, only removals wait for the journal.
+//
+// Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
+// during disk I/O.
+// Ownership: the object owns the file, the write buffers, and one record per block.
 #pragma once
 
 #include <array>
@@ -37,17 +43,20 @@
 
 namespace kvstore {
 
-// After so long a transaction counts as hung: nobody waits, and the disk is off until it ends.
+// A journal transaction that takes longer than this counts as hung. Callers stop waiting for it,
+// and the disk stays offline until it completes.
 inline constexpr Nanos kJournalTimeout = 8'000 * kMillisecond;
 
-inline constexpr size_t kFreeAhead =
-    2;  // Up to so many regions' bytes are freed before they are needed.
-inline constexpr uint32_t kStreamsMax = 16;  // Each fills a region of its own.
+// A disk frees up to this many regions' worth of space in advance.
+inline constexpr size_t kFreeAhead = 2;
+// A write stream groups the blocks of a tenant. Each stream fills a region of its own.
+inline constexpr uint32_t kStreamsMax = 16;
 
-// Where a block is, for as long as it is there.
+// A DiskRef identifies a block on the SSD tier, and stays valid until the block is erased.
 struct DiskRef {
-  uint64_t generation =
-      0;  // of the region when the block came; it tells the blocks of a position apart
+  // The region's generation at the time the block was added distinguishes the block from later ones
+  // at the same position.
+  uint64_t generation = 0;
   uint32_t region = UINT32_MAX;
   uint32_t position : 24 = 0;
   uint32_t disk : 8 = 0;
@@ -61,7 +70,8 @@ struct DiskFound {
   EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
 
-// A line of the journal's table; without a value all that begin with the key go.
+// A JournalChange sets one journal entry. If it has no value, it instead deletes all entries whose
+// keys start with `key`.
 struct JournalChange {
   std::string key;
   std::optional<std::string> value;
@@ -69,21 +79,25 @@ struct JournalChange {
 
 struct DiskUsage {
   uint64_t capacity_bytes = 0;
-  uint64_t bytes = 0;  // of the blocks that can be read
+  uint64_t bytes = 0;  // `bytes` is the total size of the stored blocks.
   uint64_t blocks = 0;
-  uint64_t admitted_bytes = 0;  // since the start, as all that follow
+  uint64_t admitted_bytes = 0;  // The counters from here to `errors` are totals since startup.
   uint64_t written_bytes = 0;
   uint64_t read_bytes = 0;
-  uint64_t passed_over = 0;  // blocks let go unwritten: the disk was behind
-  uint64_t refused = 0;      // blocks not admitted, or larger than a region
+  // `passed_over` counts the blocks that were evicted without demotion because the disks were
+  // backlogged.
+  uint64_t passed_over = 0;
+  // `refused` counts the blocks that were denied admission or exceed a region.
+  uint64_t refused = 0;
   uint64_t errors = 0;
-  uint64_t open_s = 0;  // since the start
+  uint64_t open_s = 0;  // The tier has been open for this many seconds.
   uint64_t disks = 0;
-  uint64_t disks_off = 0;  // failed, or missing since the start
-  bool on = false;         // any disk
+  // `disks_off` counts the disks that have failed or were missing at startup.
+  uint64_t disks_off = 0;
+  bool on = false;  // At least one disk is online.
 };
 
-// What the disks of a tier share.
+// DisksCommon holds the state that all disks of the SSD tier share.
 struct DisksCommon {
   void want_work();
   void wait_for_work(Nanos until);
@@ -92,14 +106,14 @@ struct DisksCommon {
 
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
-  StampClock clock;  // It is constant after the start.
+  StampClock clock;  // The clock reference does not change after startup.
   std::atomic<uint64_t> lives{0};
   std::atomic<uint64_t> switches{0};
   std::atomic<uint64_t> catch_ups{0};
-  std::mutex mutex;  // inside a disk's own
+  std::mutex mutex;  // This mutex may be locked while a disk's mutex is held, but not the reverse.
   std::condition_variable work;
-  bool work_wanted = false;  // guarded by mutex
-  PlanTerms plan;            // guarded by mutex
+  bool work_wanted = false;  // `mutex` guards work_wanted and plan.
+  PlanTerms plan;
   std::atomic<bool> plans_ended{false};
 };
 
@@ -120,35 +134,43 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // None: the disk is off, or a region would have to begin and may not; with `later`, there will be
-  // room when the disk has caught up. REQUIRES: the block fits into a region.
+  // Reserves space for a block. Returns nullopt if the disk is offline, or if the block needs a new
+  // region and `may_begin` is false. If the disk is only backlogged, it also sets `*later`, and the
+  // caller may retry. REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
-  // Without memory for its record it aborts, and returns false.
+  // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
   bool commit(DiskRef ref, const BlockRecord& record);
   void abort(DiskRef ref);
-  uint64_t free_bytes() const;        // that it takes before it loses blocks; 0 while it is off
-  bool behind() const;                // who asks for room is told `later`
-  void end_filling();                 // those regions are written as they are
-  void wait_written(Nanos deadline);  // and journaled
+  // Returns how much the disk can still store without evicting, or 0 while it is offline.
+  uint64_t free_bytes() const;
+  bool behind() const;  // Returns whether the disk is too backlogged to start another region.
+  void end_filling();   // Starts writing all partly filled regions.
+  void wait_written(Nanos deadline);  // Waits until all started writes are done and journaled.
 
   // ---- read
   bool on() const { return on_.load(std::memory_order_relaxed); }
   void hold_back();
   void go_on();
   void close();
-  // Nobody keeps its journal, so it is off from the start. void_blocks() needs the folder's lock.
+  // Takes a disk that has no journal offline for good. Pass `keep_lock` to keep the file locked,
+  // which a later void_blocks() requires.
   void leave_out(bool keep_lock);
-  bool void_blocks();  // The next start finds none.
+  bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  // A null `space` stands for any. The checksums are most of a record, and a scan needs none.
+  // Returns the block's record if it belongs to `space`; null matches any namespace. Scans pass
+  // `with_parts` = false to skip the checksums, which make up most of a record.
   std::optional<DiskFound> find(DiskRef ref, const std::string* space,
                                 bool with_parts = true) const;
-  RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);  // It raises the record's two values.
+  // Raises the block's last-access time and replication factor, and returns their previous values.
+  RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);
   void classify(DiskRef ref, EvictionClass eviction_class);
-  void protect(DiskRef ref);  // Its region is reused last, until a few others have been written.
-  void set_kept(DiskRef ref, bool kept);  // note_changed_uses() takes it to the journal.
-  // The buffer of a block that is not written yet, or else where its region begins in the file.
-  // With neither, the block is gone, or has moved since it was found.
+  // Avoids reusing the block's region until a few other regions have been written.
+  void protect(DiskRef ref);
+  // Sets or clears the block's persistent pin. note_changed_uses() later journals the change.
+  void set_kept(DiskRef ref, bool kept);
+  // A Source says where to read a block: from the write buffer `memory`, or from the region that
+  // starts at file offset `offset`. If both are empty, the block was erased or moved, or the disk
+  // is offline.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
@@ -158,10 +180,11 @@ class Regions {
   void start(Requests requests);
   void count_read(uint64_t bytes, int error);
 
-  // ---- out
-  // Returns the block's length, or 0. `told`: the journal knows by other words.
+  // ---- eviction and removal
+  // Erases a block and returns its length, or 0 if it was already gone. Pass `reported` if another
+  // journal entry already covers the removal.
   int64_t erase(DiskRef ref, bool reported = false);
-  // The blocks that should leave a region: its victims, or those that could not be written.
+  // Leaving lists the blocks to evict from a region: its victims, or blocks whose write has failed.
   struct Leaving {
     uint32_t disk = 0;
     uint32_t region = 0;
@@ -169,151 +192,172 @@ class Regions {
   };
   using Spaces = ReuseOrder::Spaces;
   std::optional<Leaving> leaving(const Spaces& over_quota, Stamp in_use_since);
-  bool is_leaving(DiskRef ref) const;  // It is false for a victim that has been used meanwhile.
-  std::vector<DiskFound> blocks_to_pack(uint32_t region) const;  // none, unless it needs packing
-  // The blocks have their new offsets, which are those in `memory`. The region is ready afterwards.
+  // Returns whether the block should still be evicted. An access since leaving() cancels the
+  // eviction.
+  bool is_leaving(DiskRef ref) const;
+  // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
+  std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
+  // Writes a compacted region, which then becomes ready. `blocks` carry their new offsets, which
+  // are the same in `memory` and on disk.
   void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
                     uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
-  void make_ready(uint32_t region);  // REQUIRES: the blocks that are still leaving are erased.
+  // Makes the region available for new blocks. REQUIRES: every block for which is_leaving() is true
+  // has been erased.
+  void make_ready(uint32_t region);
 
   // ---- the journal
-  // Waits for something to journal, until then; after wake() not at all. The regions that the
-  // changes name are durable.
+  // A JournalBatch holds the changes for one journal transaction. The blocks that it lists are
+  // already durable. next_batch() waits for changes until `until`, but never waits after wake().
   struct JournalBatch {
-    uint64_t number = 0;  // for journaled(), when the changes are on the disk
+    uint64_t number = 0;  // Pass this number to journaled() once the changes are durable.
     std::vector<JournalChange> changes;
   };
   JournalBatch next_batch(Nanos until);
-  std::vector<std::string> words(Nanos until);  // the same, for what an operator should hear
+  // Returns the pending log messages for the operator, waiting for one until `until` or wake().
+  std::vector<std::string> words(Nanos until);
   void say(std::string line);
   void journaled(uint64_t number);
-  // Returns the number of the transaction that will have the line, which wait_journaled() waits for.
+  // Queues a journal entry that wait_journaled() will wait for, and returns its transaction number.
   uint64_t note(std::string key, std::string value);
-  uint64_t last_journaled() const;  // the number of the last transaction that is durable
-  void
-  note_changed_uses();  // of all regions whose blocks were used or pinned since they were noted
+  uint64_t last_journaled() const;  // Returns the number of the last durable transaction.
+  // Journals the last-access times and pins of every region in which they have changed.
+  void note_changed_uses();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Until the journal knows of everything that went so far, or of `all` changes. False at the
-  // deadline, when it is given up, and at once while the journal hangs.
+  // Waits until all removals so far are durable, or with `all`, until every change is. Returns
+  // false if the deadline passes, `given_up` returns true, or the journal is hung.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
-  // A start calls begin_empty(), or the three after it. Blocks stay where they are, also if the
-  // regions' size has changed.
+  // At startup, call either begin_empty(), or begin_restore(), restore() and end_restore().
+  // Restored blocks keep their file offsets, even if the region size has changed.
   void begin_empty(uint64_t last_number, bool new_id);
-  // `head` has the journal's lines that belong to no region. Returns the step: restore() must get
-  // the journal's regions [n * step, (n + 1) * step) in one call.
+  // Starts a restore from the journal's disk-wide entries, `head`. Returns a group size `step`: the
+  // journal's regions [n * step, (n + 1) * step) must be passed to restore() in the same call.
   uint64_t begin_restore(const JournalTable& head);
-  // `space` names a namespace that had this version, or any (0); `know` may refuse a block.
-  // Several threads may call it at once.
+  // restore() takes two callbacks, and may run on several threads at once. Space looks up a
+  // namespace by its digest and journaled version (0 means any). Know adds a block to the node's
+  // index, or returns false to drop it.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
   void restore(const RegionLines& lines, const Space& space, const Know& know);
   void end_restore();
 
-  // ---- the rest
+  // ---- maintenance and statistics
   void wake();
-  void look_after();  // off, if the disk does not answer; on again, if it does
+  void look_after();  // Takes a hung disk offline, or probes an offline disk to bring it back.
   void add_usage(DiskUsage* all) const;
-  std::string name() const;  // of the way to the disk
+  std::string name() const;  // Returns the I/O backend's name.
   std::string audit() const;
 
  private:
   using Place = DiskPlace;
   using Region = DiskRegion;
   using State = DiskRegion::State;
-  // How the journal that a start reads has cut the file.
+  // Cut describes the region layout that the journal used before this restart.
   struct Cut {
     uint64_t region_bytes = 0;
-    uint32_t in_turn = 1;  // files that took its regions in turn
-    bool differs = false;  // from today's
+    uint32_t in_turn = 1;  // Version 0.1 spread the regions round-robin over this many files.
+    bool differs = false;  // The journal's layout differs from the current one.
   };
-  // Who outlives the tier, a disk that hangs, finds out by this.
+  // I/O callbacks share this state, because on a hung disk they can outlive the Regions object. The
+  // destructor of Regions sets `regions` to null.
   struct Alive {
     std::mutex mutex;
     Regions* regions;
     std::mutex in_flight_mutex;
-    // Guarded by in_flight_mutex.
-    std::map<uint64_t, Nanos> in_flight;  // since when
-    Nanos answered = 0;                   // when the disk did so last
+    // in_flight_mutex guards the members below.
+    // `in_flight` maps each pending request to its start time.
+    std::map<uint64_t, Nanos> in_flight;
+    Nanos answered = 0;  // The disk last completed a request at this time.
     uint64_t num_started = 0;
   };
-  // A region on its way to the disk. Guarded by mutex_.
+  // Writing tracks the progress of one region's write. mutex_ guards it.
   struct Writing {
     explicit Writing(uint32_t number) : region(number) {}
     uint32_t region;
-    size_t next_range = 0;  // of the region's unwritten ones
+    size_t next_range = 0;  // `next_range` is an index into DiskRegion::unwritten.
     uint64_t started_bytes = 0, bytes_in_flight = 0;
     int error = 0;
   };
 
-  // REQUIRES (all with `out`, and place()): mutex_ held. What is put there is started without it.
-  bool writes_enough() const;  // A further region would take too much memory.
+  // REQUIRES: mutex_ is held for all methods from here to note_change(). Those with an `out`
+  // parameter add I/O requests to it, which the caller starts after unlocking.
+  bool writes_enough() const;  // Returns whether the limit on write buffers has been reached.
   std::optional<Room> take_room(uint32_t number, uint64_t length);
-  uint64_t smallest_block() const;  // that has come lately, in bytes on the disk
+  uint64_t smallest_block() const;  // Returns the on-disk size of the smallest recent block.
   bool begin_region(uint32_t stream, uint64_t block_bytes);
   void set_aside(uint32_t stream, Requests* out);
   void end_region(uint32_t stream, Requests* out);
   void end_place(uint32_t number, Requests* out);
   void write_out(uint32_t number, Requests* out);
   void write_pieces(const std::shared_ptr<Writing>& writing, Requests* out);
-  void written(const Writing& writing);  // all of it
+  void written(const Writing& writing);  // Runs when a region's write has completed or failed.
   void keep(uint32_t number, uint64_t block_bytes);
   void set_room(uint32_t number, uint64_t bytes);
   bool has_room_ahead() const;
   const Place* place(DiskRef ref) const;
   void turn_off(const std::string& why, int error = 0);
   void turn_on();
-  // regions_journal.cc; these too.
+  // The next methods are defined in regions_journal.cc, and also require mutex_.
   void note_region(uint32_t number);
   void note_uses(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
   void note_absence(uint32_t number);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
-  void count_from(uint64_t number);  // the next batch gets a higher one
+  void count_from(uint64_t number);  // Ensures that later transactions get higher numbers.
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
   void piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error);
   void probed(int error);
-  Nanos silent_since() const;  // kNever: the disk owes no answer
+  // Returns the time since which pending I/O has made no progress, or kNever if no I/O is pending.
+  Nanos silent_since() const;
   void restore_region(uint32_t number, const RegionTable& table);
 
   const uint32_t number_;
   const std::string folder_;
-  const std::shared_ptr<DiskFile> file_;  // and of what is in flight
+  const std::shared_ptr<DiskFile> file_;  // Pending I/O requests share ownership of the file.
   const std::shared_ptr<Alive> alive_;
   const std::shared_ptr<DisksCommon> common_;
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
-  Cut restored_cut_;  // It is constant after begin_restore().
+  Cut restored_cut_;  // The restored layout does not change after begin_restore().
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::vector<Region> regions_;
   ReuseOrder order_{regions_, file_->region_bytes()};
   std::deque<uint32_t> ready_;
-  std::deque<uint32_t> leaving_;  // The lost regions come first, then the leaving ones in order.
-  uint64_t room_bytes_ = 0;       // of the regions in these two lists
-  // Each stream has a region. The last one has gaps that were too short for its stream's next block.
+  // Regions wait here for their blocks to be evicted, in FIFO order. A region whose write has
+  // failed goes to the front.
+  std::deque<uint32_t> leaving_;
+  // `room_bytes_` is the total free space of the regions in ready_ and leaving_.
+  uint64_t room_bytes_ = 0;
+  // filling_ holds the region that each write stream is filling. Its extra entry, kSetAside, holds
+  // a region whose gaps were too small for a large block, and which stays open for smaller ones.
   static constexpr uint32_t kSetAside = kStreamsMax;
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  uint32_t set_aside_by_ = 0;  // the stream
-  // These are the sizes of the smallest block since the last region began, and during the one before.
+  uint32_t set_aside_by_ = 0;  // Only this write stream may use the set-aside region.
+  // smallest_[0] is the smallest block size seen since the latest region started filling, and
+  // smallest_[1] is the same for the region before it.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
-  uint64_t waiting_bytes_ = 0;  // A block of this size has found no gap.
-  bool is_in_use_ = false;      // A start evicts nothing before the first block asks for room.
-  bool is_packing_ = false;     // One region at a time is packed, since it takes a buffer.
+  uint64_t waiting_bytes_ = 0;  // A block of this size fitted no gap, so eviction must make one.
+  bool is_in_use_ = false;      // After startup, nothing is evicted until reserve() sets this flag.
+  bool is_packing_ = false;     // Only one region is compacted at a time, as that needs a buffer.
   uint32_t num_in_memory_ = 0;
-  uint32_t num_unused_ = 0;  // never held anything
+  uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
   std::vector<JournalChange> changes_;
   std::vector<std::string> words_;
-  uint64_t taken_ = 0;  // number of the last batch given to the journal
+  uint64_t taken_ = 0;  // `taken_` is the number of the last batch handed to the journal.
   Nanos taken_at_ = 0;
-  uint64_t going_ = 0;  // of the last one, given or to come, that makes something go
+  // `going_` is the number of the latest batch that removals must wait for. That batch may not have
+  // been handed to the journal yet.
+  uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  bool names_region_ = false;  // one of changes_ does
+  // `names_region_` is set if changes_ lists newly written blocks, so that the file must be synced
+  // first.
+  bool names_region_ = false;
   bool left_out_ = false;
   bool probing_ = false;
   bool closed_ = false;
@@ -321,9 +365,11 @@ class Regions {
   bool woken_ = false;
   DiskUsage usage_;
   std::condition_variable batch_ready_;
-  std::condition_variable reported_;  // the journal is further
+  // `reported_` is signalled when a region's write or a journal transaction completes.
+  std::condition_variable reported_;
 
-  const std::unique_ptr<DiskQueue> queue_;  // last: its threads use the rest
+  // The queue is declared last so that it is destroyed first: its threads use the other members.
+  const std::unique_ptr<DiskQueue> queue_;
 };
 
 }  // namespace kvstore

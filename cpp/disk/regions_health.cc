@@ -1,4 +1,5 @@
-// A disk goes off when it fails or hangs, and on again when it answers (regions.h).
+// This file takes a disk offline when it fails or hangs, and brings it back online when a probe
+// write succeeds.
 #include <algorithm>
 #include <utility>
 
@@ -8,8 +9,9 @@
 namespace kvstore {
 namespace {
 
-constexpr Nanos kSilence = 5'000 * kMillisecond;  // then a disk hangs
-constexpr unsigned kFailedReadsMax = 4;           // in a row
+// A disk counts as hung if it completes none of its pending requests for this long.
+constexpr Nanos kSilence = 5'000 * kMillisecond;
+constexpr unsigned kFailedReadsMax = 4;  // This many consecutive read errors take a disk offline.
 
 }  // namespace
 
@@ -23,7 +25,8 @@ void Regions::turn_off(const std::string& why, int error) {
   batch_ready_.notify_all();
 }
 
-// One failure is a bad spot, whose blocks are forgotten. Many are the disk's, which may come back.
+// A single read error is treated as a bad sector, and only the affected blocks are dropped.
+// Repeated errors take the whole disk offline until it recovers.
 void Regions::count_read(uint64_t bytes, int error) {
   const std::lock_guard lock(mutex_);
   if (error == 0) {
@@ -86,9 +89,10 @@ void Regions::close() {
   hold_back();
   {
     const std::lock_guard lock(mutex_);
-    closed_ = true;  // from now on nothing begins to be written
+    closed_ = true;  // No region write starts after this point.
     const auto writes = [](const Region& region) { return region.state == State::kWriting; };
-    if (std::ranges::any_of(regions_, writes)) return;  // a disk hangs, and may still write
+    // The file stays locked while writes are pending, because a hung disk may still complete them.
+    if (std::ranges::any_of(regions_, writes)) return;
   }
   if (silent_since() == kNever) file_->unlock();
 }

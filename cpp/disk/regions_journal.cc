@@ -1,5 +1,5 @@
-// What a restart needs of the regions, as changes of a table of keys and values (regions.h); and
-// how it is read again. docs/ssd.md lists the keys.
+// This file records the contents of a disk's regions in its key-value journal, and restores them at
+// startup. docs/ssd.md lists the journal's keys.
 #include <algorithm>
 #include <numeric>
 #include <utility>
@@ -11,7 +11,8 @@ namespace {
 
 constexpr std::chrono::milliseconds kLookAtJournal{20};
 
-// What is left of one region of a journal. None: its table is damaged.
+// Returns the blocks that the journal lists for a region, except removed ones. Returns nullopt if
+// the region's entry is corrupt.
 std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
                                     const Regions::Space& space, const StampClock& clock) {
   std::optional<RegionTable> found(std::in_place);
@@ -32,7 +33,8 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// Adds the same bytes of the file to regions of another size.
+// Reassigns the blocks of an old region, which starts at byte `begin`, to regions of the new size
+// `to_bytes`. The blocks do not move on disk.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -46,7 +48,8 @@ void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 }  // namespace
 
-// The new table lacks the removed blocks, so their lines go, and their positions may be used again.
+// Journals the region's current block list. The list omits removed blocks, so their removal entries
+// ('x') are deleted, and their positions can be reused.
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
   regions_[number].has_spared = false;
@@ -80,7 +83,10 @@ void Regions::note_absence(uint32_t number) {
     note_change(journal_key(letter, number), std::nullopt, true);
 }
 
-// The journal goes first: what has left must not come back with a restart.
+// Starts reusing a region. The order of steps keeps a restart from restoring evicted blocks:
+//   1. This function queues a journal entry that omits the victims.
+//   2. Once that entry is durable, leaving() returns the victims, and the caller erases them.
+//   3. make_ready() lets new blocks overwrite their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
   for (Place& place : region.places) {
@@ -132,7 +138,9 @@ Regions::JournalBatch Regions::next_batch(Nanos until) {
   batch.changes.push_back({"number", journal_text(batch.number)});
   if (!std::exchange(names_region_, false)) return batch;
   lock.unlock();
-  const int error = file_->sync();  // A write that has ended may still be in the disk's cache.
+  // Blocks must be durable before the journal lists them, and a completed write may still be in the
+  // disk's cache.
+  const int error = file_->sync();
   if (error == 0) return batch;
   for (JournalChange& change : batch.changes) {
     if (change.key[0] == 'r') change.value.reset();
@@ -160,13 +168,14 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // An older journal would bring back what went: the file knows a newer number.
+  // After a removal, the transaction number is also stored in the file header. Startup can then
+  // reject an older copy of the journal, which would bring the removed blocks back.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the number of the journal cannot be written", error);
   journaled_ = number;
   reported_.notify_all();
-  common_->want_work();  // regions may leave now
+  common_->want_work();  // Victims that were waiting for this transaction can now be evicted.
 }
 
 bool Regions::journal_hangs() const {
@@ -206,7 +215,9 @@ uint64_t Regions::begin_restore(const JournalTable& head) {
                 cut.region_bytes != region_bytes;
   const std::lock_guard lock(mutex_);
   count_from(journal_number(head, "number"));
-  if (cut.differs) {  // One transaction replaces all regions; the header follows it.
+  if (cut.differs) {
+    // The region layout has changed, so one transaction replaces all region entries. The file
+    // header is updated after that transaction.
     for (const char* letter : {"r", "x", "u"}) note_change(letter, std::nullopt, true);
   }
   if (cut.differs || header.num_regions != regions_.size())
@@ -233,7 +244,8 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
     if (key[0] != 'r' || key.size() != 5) continue;
     const uint32_t region = region_in(key);
     if (region % cut.in_turn != file_->found().file) continue;
-    if (!cut.differs && region >= regions_.size()) {  // The file has become shorter.
+    if (!cut.differs && region >= regions_.size()) {
+      // The capacity was reduced, and this region is now beyond the end of the file.
       const std::lock_guard lock(mutex_);
       note_absence(region);
     } else if (auto found = table_of(region, lines, space, common_->clock); found && cut.differs) {

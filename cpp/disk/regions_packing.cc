@@ -1,12 +1,12 @@
-// Small blocks that stay can cut a region's free room into gaps that no large block fits. The region
-// is then packed, which is the only time that blocks move (regions.h):
+// This file compacts ("packs") a region whose free space is too fragmented for a large block.
+// Blocks move on disk only during compaction:
 //
-//   1. Its victims go, as in any reuse.
-//   2. The blocks that stay are read into a buffer, side by side, and are served from there.
-//   3. The buffer is written to the region's start. The journal gets the new offsets.
+//   1. The region's victims are evicted, as in any reuse.
+//   2. The remaining blocks are read into a buffer without gaps, and reads are served from there.
+//   3. The buffer is written to the start of the region, and the new offsets are journaled.
 //
-// The blocks keep their positions, so a removal reaches the journal at any time. After a crash during
-// step 3, those that were overwritten fail their checksums.
+// Blocks keep their position numbers, so a removal can be journaled at any time. After a crash in
+// step 3, overwritten blocks fail their checksums and become misses.
 #include <algorithm>
 
 #include "disk/disks.h"

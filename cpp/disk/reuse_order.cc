@@ -9,18 +9,20 @@ namespace {
 
 using Fate = DiskPlace::Fate;
 
-constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing if this share of it is free.
-constexpr uint64_t kVictimRegions =
-    2;  // A choice usually adds victims for at most so many regions.
+constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing once 1/8 of it is reclaimable.
+// One call of choose() normally marks at most this many regions' worth of blocks as victims.
+constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
 
-// An older journal may lack the last uses. Such blocks go first, in the order of their writing.
+// Blocks restored from an older journal may have no last-access time. They are evicted first, in
+// the order in which they were written.
 Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used : place.generation; }
 
 }  // namespace
 
-// Merges the heaps in the order in which DRAM evicts (eviction/victims.h). Under a plan that is the
-// overdue blocks, then the unwanted ones, and then the rest.
+// NextVictims yields blocks in the eviction order that DRAM uses (eviction/victims.h). That is LRU
+// by default. Under an adaptive eviction plan, blocks past the plan's age limits come first, then
+// blocks marked evict-first, and then the rest.
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -68,7 +70,7 @@ ReuseOrder::ReuseOrder(std::vector<DiskRegion>& regions, uint64_t region_bytes)
 
 // ---- blocks ------------------------------------------------------------------------------------
 
-// Puts an entry into the vacant index, and moves it up or down to where it belongs.
+// Puts `moved` into the heap at the vacant `index`, and sifts it up or down to restore heap order.
 void ReuseOrder::sift(Heap& heap, size_t index, Aged moved) {
   const auto fill_from = [&](size_t other) {
     heap[index] = heap[other];
@@ -92,7 +94,8 @@ void ReuseOrder::add(Block block) {
     if (!is_new) at->second.emplace_back();
     sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
     place.fate = Fate::kRetained;
-  } catch (const std::bad_alloc&) {  // A victim needs no memory.
+  } catch (const std::bad_alloc&) {
+    // If the heap cannot grow, the block becomes a victim, because victims need no heap entry.
     place.fate = Fate::kVictim;
     add_reclaimable(block.region, place.disk_bytes());
   }
@@ -169,7 +172,7 @@ bool ReuseOrder::has_gap(uint32_t region, uint64_t bytes) const {
   return DiskRegion::usable_bytes(regions_[region].find_gaps(region_bytes_, true), bytes) > 0;
 }
 
-// ---- the choice --------------------------------------------------------------------------------
+// ---- choosing a region --------------------------------------------------------------------------
 
 std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   if (!ranks_.begin()->offered) return std::nullopt;
@@ -179,7 +182,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// Victims count against their tenant's quota, so they go before any of its younger blocks.
+// Returns a region that already holds victims of an over-quota tenant. Victims count against the
+// quota until they are evicted, so they must go before any of the tenant's newer blocks.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {
@@ -197,7 +201,7 @@ std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request
   return std::nullopt;
 }
 
-// A tenant loses only as many further blocks as the next region needs.
+// Marks blocks of over-quota tenants as victims, but only until one region is worth reusing.
 std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
@@ -214,7 +218,9 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   return std::nullopt;
 }
 
-// A plan names its own victims ahead, so a block that it wants goes only for lack of a fair gap.
+// Marks blocks as victims until enough space is reclaimable. An adaptive eviction plan marks its
+// own victims in advance, so blocks that it retains are taken only if no region is worth reusing
+// yet.
 void ReuseOrder::choose_victims(const Request& request) {
   const uint64_t target =
       std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);
@@ -247,7 +253,7 @@ void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
   }
   std::ranges::sort(retained, {}, [&](uint32_t position) { return places[position].offset; });
   std::span<const uint32_t> fewest = retained;
-  uint64_t begin = 0;  // of the gap
+  uint64_t begin = 0;  // The candidate gap starts at this offset.
   for (size_t first = 0, end = 0; begin + bytes <= region_bytes_; ++first) {
     while (end < retained.size() && places[retained[end]].offset < begin + bytes) ++end;
     if (end == first) return;

@@ -1,14 +1,15 @@
-// Chooses the blocks that leave a disk, and the region that is reused next. It evicts nothing.
+// ReuseOrder chooses which blocks to evict from a disk, and which region to reuse next. The caller
+// does the eviction.
 //
-// One lost block ends a prefix, and a region mixes conversations that go on with ones that have
-// ended. So blocks are chosen one by one, and a region is reused around those that stay:
+// Evicting whole regions would cost hits: a region mixes active and finished conversations, and one
+// missing block ends a prefix match. Victims are therefore chosen block by block:
 //
-//   1. The blocks that DRAM's rules would evict first become victims, until victims and gaps add
-//      up to a sixteenth of the disk. A victim can still be read, and a use retains it again.
-//   2. The region with the most bytes of victims and gaps is reused. Only its victims go.
+//   1. The blocks that the DRAM policy would evict first become victims, until victims and gaps
+//      make up 1/16 of the disk. A victim is still readable, and an access cancels its eviction.
+//   2. The region with the most bytes of victims and gaps is reused. Only its victims are evicted.
 //
-// A choice costs time for the blocks of a few regions, and only the logarithm of the disk's size.
-// Threads: the mutex of the disk (regions.h) guards all of it.
+// A choice visits the blocks of a few regions, and its cost is logarithmic in the disk's size.
+// Threads: callers must hold the disk's mutex (regions.h).
 #pragma once
 
 #include <deque>
@@ -19,43 +20,53 @@
 
 namespace kvstore {
 
-// Victims and gaps make up this share of a full disk. A larger share gives longer writes, and a
-// smaller one follows the order of use more closely.
+// Eviction victims and gaps make up 1/16 of a full disk. A larger fraction would give longer
+// sequential writes, and a smaller one would follow the LRU order more closely.
 inline constexpr uint64_t kReclaimableShare = 16;
 
 class ReuseOrder {
  public:
   ReuseOrder(std::vector<DiskRegion>& regions, uint64_t region_bytes);
 
-  // ---- what the disk reports; none of these calls throws
+  // ---- The disk reports its changes through these methods, none of which throws.
   struct Block {
     uint32_t region = 0, position = 0;
   };
   void add(Block block);
-  void retain(Block block, Stamp used,
-              EvictionClass eviction_class);  // The block gets this stamp and standing.
+  // Sets the block's last-access time and eviction class, and cancels its eviction if it is a
+  // victim.
+  void retain(Block block, Stamp used, EvictionClass eviction_class);
   void erase(Block block);
-  // Only a region that is offered is chosen. `reclaimable_bytes` are those of its victims and gaps.
+  // Makes a region a candidate for choose(). `reclaimable_bytes` is the size of its victims and
+  // gaps.
   void offer(uint32_t region, uint64_t reclaimable_bytes);
   void withdraw(uint32_t region);
 
-  // ---- the choice
+  // ---- choosing a region
   using Spaces = std::set<const std::string*>;
   struct Request {
-    const Spaces& over_quota;  // The blocks of these namespaces go first.
+    const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
-    uint64_t block_bytes = 0;         // The region should have a gap for a block of this size.
-    uint64_t lives = 0;               // A region that is protected beyond this life goes last.
-    Stamp in_use_since = UINT64_MAX;  // A get may still need a block that was touched since then.
+    uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
+    // `lives` is the tier's current generation counter. Regions whose `protected_until` is higher
+    // are chosen last.
+    uint64_t lives = 0;
+    // Quota eviction stops at blocks accessed since this time, because a running get may still need
+    // them.
+    Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
-  bool has_gap(uint32_t region, uint64_t bytes) const;  // once its victims are gone
-  void force_gap(uint32_t region, uint64_t bytes);  // The fewest adjacent blocks become victims.
-  Stamp oldest_use() const;                         // among the retained blocks, or 0 without any
+  // Returns whether a block of `bytes` will fit into the region once its victims are evicted.
+  bool has_gap(uint32_t region, uint64_t bytes) const;
+  // Marks as few adjacent blocks as possible as victims, to open a gap of `bytes`.
+  void force_gap(uint32_t region, uint64_t bytes);
+  // Returns the oldest last-access time among the retained blocks, or 0 if there are none.
+  Stamp oldest_use() const;
   std::string audit() const;
 
  private:
-  // The retained blocks of one namespace and standing are a binary heap, with the oldest on top.
+  // Each namespace and eviction class has a binary heap of its retained blocks, with the least
+  // recently used block on top. Aged is an element of such a heap.
   struct Aged {
     Stamp stamp = 0;
     Block block;
@@ -63,7 +74,8 @@ class ReuseOrder {
   using Heap = std::deque<Aged>;
   using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
-  // Regions sort by this: the offered ones first, then the most reclaimable, then the oldest.
+  // Rank orders regions for reuse: candidates come first, then those with more reclaimable bytes,
+  // then older ones.
   struct Rank {
     bool offered = false;
     uint64_t reclaimable_bytes = 0, generation = 0;
@@ -88,12 +100,13 @@ class ReuseOrder {
 
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
-  std::map<HeapKey, Heap> heaps_;  // None of them is empty.
-  // These regions may have victims of these namespaces.
+  std::map<HeapKey, Heap> heaps_;  // A heap is erased as soon as it becomes empty.
+  // A pair (namespace, region) in this set means that the region may hold victims of that
+  // namespace.
   std::set<std::pair<const std::string*, uint32_t>> with_victims_;
-  std::set<Rank> ranks_;                           // It has every region, so no change allocates.
-  std::vector<std::set<Rank>::iterator> rank_of_;  // by region
-  uint64_t reclaimable_bytes_ = 0;                 // of all regions
+  std::set<Rank> ranks_;  // Every region is always in this set, so updates never allocate.
+  std::vector<std::set<Rank>::iterator> rank_of_;  // rank_of_[r] is region r's entry in ranks_.
+  uint64_t reclaimable_bytes_ = 0;  // `reclaimable_bytes_` is the total over all regions.
 };
 
 }  // namespace kvstore
