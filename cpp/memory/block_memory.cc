@@ -11,7 +11,7 @@ namespace kvstore {
 
 namespace {
 
-// Pieces shorter than this on average are copied by way of a small buffer.
+// A block whose pieces average less than this size is copied through a small staging buffer.
 constexpr uint64_t kSmallPieceBytes = 1024;
 
 }  // namespace
@@ -24,7 +24,7 @@ uint64_t StridedRun::bytes() const {
 
 StridedRun make_run(uintptr_t base, uint64_t item_bytes, std::span<const int64_t> shape,
                     std::span<const int64_t> strides) {
-  std::array<StridedRun::Dim, kArrayDimsMax> dims;  // innermost first
+  std::array<StridedRun::Dim, kArrayDimsMax> dims;  // The innermost dimension comes first.
   size_t dims_count = 0;
   uint64_t piece_bytes = item_bytes;
   uint64_t c_stride = item_bytes;
@@ -151,8 +151,9 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Whole rows of the last two dimensions if the cursor stands at the start of one and `bytes_max`
-// allows, else pieces of one row, else (0 rows) nothing.
+// Consumes as many whole pieces as one PieceMatrix can describe within `bytes_max`. At the start of
+// a row, that can be several rows of the two innermost dimensions; otherwise it is part of one row.
+// A result with 0 rows means that nothing was consumed.
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -205,30 +206,33 @@ void zero(const BlockMemory& memory) {
 
 // ---- overlap -----------------------------------------------------------------------------------
 //
-// 1. A run becomes a *lattice*: the set of its bytes. Order and direction are forgotten and what
-//    touches is merged, so a transposed array is one piece again.
-// 2. Each lattice gives *lanes*, whose pieces can be visited in ascending order without a list.
-// 3. Lanes are sorted; those with disjoint bounds are done.
-// 4. Where bounds intersect, a sweep merges the lanes' pieces by address, skipping what one lane
-//    has to itself.
+// The overlap check has four steps:
+//   1. Each run is normalized to a Lattice, which is the set of its bytes regardless of order.
+//      Adjacent pieces are merged, so a transposed array becomes a single piece.
+//   2. Each lattice is split into Lanes, whose pieces can be enumerated in address order.
+//   3. The lanes are sorted. Lanes with disjoint address ranges need no further check.
+//   4. Where ranges intersect, a sweep merges the lanes' pieces by address, and skips ranges that
+//      only one lane covers.
 
 namespace {
 
 constexpr size_t kLooseLanesMax = size_t{1} << 20;
 
-using Arena = std::pmr::monotonic_buffer_resource;  // lattices are many, small and die together
+// The overlap check uses an arena, because it makes many small objects and frees them together.
+using Arena = std::pmr::monotonic_buffer_resource;
 using Dims = std::pmr::vector<StridedRun::Dim>;
 
 struct Lattice {
   explicit Lattice(Arena* arena) : nested(arena), loose(arena) {}
 
   uint64_t piece_bytes = 0;
-  uint64_t shift = 0;         // from the run's base down to its lowest byte
-  Dims nested;                // strides ascending, each clear of what lies inside
-  uint64_t nested_reach = 0;  // from their lowest byte past the highest
-  Dims loose;                 // the others: one lane per combination
+  uint64_t shift = 0;  // The run's lowest byte is this far below its base, due to negative strides.
+  // Nested dimensions are sorted by stride, and each stride spans all smaller dimensions.
+  Dims nested;
+  uint64_t nested_reach = 0;  // The nested dimensions span this many bytes.
+  Dims loose;  // Loose dimensions do not nest, so each combination of their indices needs a Lane.
   uint64_t lanes = 1;
-  bool repeats = false;  // two elements share a byte, for certain
+  bool repeats = false;  // `repeats` is set if the run is known to overlap itself.
 };
 
 Lattice make_lattice(const StridedRun& run, Arena* arena) {
@@ -268,9 +272,10 @@ Lattice make_lattice(const StridedRun& run, Arena* arena) {
   return lattice;
 }
 
-// Pieces of nested dimensions, in ascending order. `lattice` null: one piece, all of it.
+// A Lane is a sequence of disjoint pieces in ascending address order. If `lattice` is null, the
+// lane is the single piece [base, end).
 struct Lane {
-  uintptr_t start;  // of the next piece to visit
+  uintptr_t start;  // `start` is the address of the next piece to visit.
   uintptr_t base;
   uintptr_t end;
   const Lattice* lattice;
@@ -288,13 +293,15 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
   if (lattice == nullptr) return std::nullopt;
   const auto& dims = lattice->nested;
   uint64_t rest = address - base;
-  uint64_t after = 0;  // the successor, relative to base; 0 while all dimensions are at their end
+  // `after` is the following piece's offset from `base`, or 0 if there is none.
+  uint64_t after = 0;
   start = base;
   for (size_t i = dims.size(); i-- > 0;) {
     const auto stride = static_cast<uint64_t>(dims[i].stride);
     const uint64_t index = std::min(rest / stride, dims[i].count - 1);
     rest -= index * stride;
-    // Digits inside this one start again in the successor, unless one of them can still rise.
+    // As in an odometer, the following piece increments the innermost index that is not at its
+    // maximum, and resets the indices inside it.
     if (index + 1 < dims[i].count) after = start - base + (index + 1) * stride;
     start += index * stride;
   }
@@ -303,8 +310,8 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
 
 class LaneList {
  public:
-  // False where the blocks are known to overlap themselves (asked only if `refuse_repeats`), or
-  // would need too many lanes.
+  // Adds the blocks to the overlap check. Returns false if their layout is too complex to check, or
+  // if `refuse_repeats` is set and a block is known to overlap itself.
   bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_repeats) {
     lanes_.reserve(lanes_.size() + blocks.size());
     const BlockMemory::Runs* known = nullptr;
@@ -333,7 +340,8 @@ class LaneList {
     return true;
   }
 
-  // True where two pieces overlap; of different sides only, if there are two.
+  // Returns whether two pieces overlap. With `two_sides`, only pieces that were added with
+  // different `side` values are compared.
   bool overlap(bool two_sides);
 
  private:
@@ -353,12 +361,13 @@ class LaneList {
 
   std::vector<Lane> lanes_;
   Arena arena_;
-  std::pmr::deque<std::pmr::vector<Lattice>> lattices_{&arena_};  // lanes point into these
+  // The elements of lanes_ point into these lattices.
+  std::pmr::deque<std::pmr::vector<Lattice>> lattices_{&arena_};
   size_t loose_lanes_ = 0;
 };
 
-// Merges the pieces of lanes by address. A piece overlaps one before it if it starts before the end
-// of what was visited.
+// Visits the pieces of all lanes in address order, and returns true if a piece starts before an
+// earlier one ends.
 bool sweep(std::span<Lane> lanes, bool two_sides) {
   auto later = [](const Lane& a, const Lane& b) { return a.start > b.start; };
   std::make_heap(lanes.begin(), lanes.end(), later);
@@ -369,7 +378,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // Its pieces up to the next lane's start lie among its own: only the last of them counts.
+    // Of this lane's pieces before the next lane's start, only the last one can overlap another
+    // lane, so the others are skipped.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

@@ -1,8 +1,9 @@
-// The caller's memory as the core sees it: per block, strided runs of pieces in logical order.
-// Nothing is copied or owned; whoever made the description keeps the memory alive.
-// Threads: a BlockMemory is immutable once made; any thread may read it. A MemoryCursor belongs to
-// one thread. Addresses are integers here: runs are described relative to their block, so that the
-// blocks of one array share one description.
+// BlockMemory describes where a block's bytes are in the caller's memory, as a list of strided
+// runs. Run addresses are integer offsets from the block's origin, so all blocks of one tensor can
+// share one list.
+//
+// Ownership: a description neither copies nor owns the memory, so its creator must keep that alive.
+// Threads: any thread may read a finished BlockMemory. A MemoryCursor belongs to one thread.
 #pragma once
 
 #include <array>
@@ -19,34 +20,36 @@ namespace kvstore {
 
 class GpuCall;
 
-inline constexpr size_t kArrayDimsMax = 64;  // the buffer protocol's own bound
+inline constexpr size_t kArrayDimsMax = 64;  // Python's buffer protocol has the same limit.
 
-// A strided run: `count[0] x count[1] x ...` pieces of `piece_bytes` contiguous bytes each, the
-// last dimension fastest. No dimensions: one contiguous piece. Dimensions that continue each other
-// are merged when the run is made, so a contiguous array always has none.
+// A StridedRun is a multi-dimensional array of contiguous pieces, each `piece_bytes` long. The last
+// dimension varies fastest. make_run() merges dimensions where it can, so a contiguous array
+// becomes a single piece with no dimensions.
 struct StridedRun {
   struct Dim {
-    uint64_t count;  // at least 2
-    int64_t stride;  // bytes; negative or zero too
+    uint64_t count;  // The count is always at least 2.
+    int64_t stride;  // The stride is in bytes, and may be zero or negative.
   };
-  uintptr_t base = 0;        // address of the first piece, relative to the block's origin
-  uint64_t piece_bytes = 0;  // zero: the run is empty and has no dimensions
+  uintptr_t base = 0;        // `base` is the offset of the first piece from the block's origin.
+  uint64_t piece_bytes = 0;  // An empty run has a piece size of 0 and no dimensions.
   std::vector<Dim> dims;
 
   uint64_t bytes() const;
 };
 
-// Makes a run from an array's description (as the buffer protocol gives it; strides in bytes).
-// `strides` empty: C order.
-// REQUIRES: at most kArrayDimsMax dimensions; byte count and reach fit int64_t.
+// Makes a run from an array's shape and byte strides, as Python's buffer protocol gives them. Empty
+// `strides` mean C order.
+// REQUIRES: there are at most kArrayDimsMax dimensions, and the array's size and address span fit
+// into int64_t.
 StridedRun make_run(uintptr_t base, uint64_t item_bytes, std::span<const int64_t> shape,
                     std::span<const int64_t> strides);
 
-// Adds `run` behind `runs`: dropped if empty, merged where it continues the last one.
+// Appends `run` to `runs`. An empty run is dropped, and adjacent contiguous runs are merged.
 void append_run(std::vector<StridedRun>* runs, StridedRun run);
 
-// One block's memory: runs one after the other, in the block's byte order. A contiguous block (the
-// common one) is an address and a length; any other shares its runs with its siblings.
+// BlockMemory lists the runs of one block in the block's byte order. A contiguous block, which is
+// the common case, needs only an address and a length. Strided blocks of one tensor share their
+// runs.
 class BlockMemory {
  public:
   using Runs = std::vector<StridedRun>;
@@ -56,19 +59,21 @@ class BlockMemory {
   BlockMemory(uintptr_t origin, std::shared_ptr<const Runs> runs);
 
   uint64_t bytes() const { return bytes_; }
-  uintptr_t origin() const { return origin_; }  // of the one piece, where `runs` is null
+  // Returns the address that the runs are relative to, or the start of a contiguous block.
+  uintptr_t origin() const { return origin_; }
   const Runs* runs() const { return runs_.get(); }
-  // Its pieces are so short that copying each by itself is slow: MemoryCursor's gather and scatter
-  // take many at a time.
+  // Returns whether the pieces are too small to copy efficiently one by one. Such a block should be
+  // copied with MemoryCursor::gather() or scatter().
   bool in_small_pieces() const { return in_small_pieces_; }
-  // Half-open range of the addresses it touches.
+  // Returns the smallest half-open address range that contains the whole block.
   std::pair<uintptr_t, uintptr_t> bounds() const;
   BlockMemory moved_by(uintptr_t distance) const {
     BlockMemory moved = *this;
     moved.origin_ += distance;
     return moved;
   }
-  // If it is not null, the addresses are a GPU's, and the host must not touch them.
+  // Returns null for host memory. Otherwise the block is in GPU memory, and the CPU must not
+  // dereference its addresses.
   GpuCall* gpu() const { return gpu_; }
   void set_gpu(GpuCall* call) { gpu_ = call; }
 
@@ -77,18 +82,20 @@ class BlockMemory {
   uintptr_t origin_ = 0;
   uint64_t bytes_ = 0;
   bool in_small_pieces_ = false;
-  std::shared_ptr<const Runs> runs_;  // null: contiguous
+  std::shared_ptr<const Runs> runs_;  // The pointer is null for a contiguous block.
 };
 
-// Walks a block's memory from any byte offset, handing out contiguous pieces.
+// MemoryCursor iterates over the contiguous pieces of a block, starting at any byte offset.
 // REQUIRES: the BlockMemory outlives the cursor.
 class MemoryCursor {
  public:
   MemoryCursor(const BlockMemory& memory, uint64_t offset);
-  // The next contiguous piece, at most `bytes_max` long; empty at the end.
+  // Returns the next contiguous piece, cut to `bytes_max`, or an empty span at the end of the
+  // block.
   // REQUIRES: bytes_max > 0.
   std::span<uint8_t> next(uint64_t bytes_max);
-  // Copies the next `bytes` (or what is left) to or from contiguous memory, many pieces at a time.
+  // gather() copies the block's next `bytes` into the contiguous buffer `ours`, and scatter()
+  // copies them from it. Both stop at the end of the block.
   void gather(uint8_t* ours, uint64_t bytes);
   void scatter(const uint8_t* ours, uint64_t bytes);
 
@@ -102,18 +109,21 @@ class MemoryCursor {
   const BlockMemory::Runs* runs_;
   uintptr_t origin_;
   size_t run_ = 0;
-  uintptr_t piece_ = 0;  // address of the current piece
-  uint64_t used_ = 0;    // bytes of it handed out
+  uintptr_t piece_ = 0;  // `piece_` is the address of the current piece.
+  uint64_t used_ = 0;    // This many bytes of the current piece have been consumed.
   uint64_t piece_bytes_ = 0;
-  std::array<uint64_t, kArrayDimsMax> index_;  // of the current piece; as many as the run has dims
+  // index_[d] is the current piece's index in dimension d of the current run.
+  std::array<uint64_t, kArrayDimsMax> index_;
 };
 
-// True where two of these blocks (or one block with itself) share a byte: such targets are refused.
-// Exact; the work is a sort of the runs where bounds are disjoint, and grows with the number of
-// pieces that alternate where they are not. Only layouts that fall apart into more than a million
-// runs (dimensions that interleave without nesting) are called overlapping without a proof.
+// Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
+// as a copy destination.
+//
+// Runs with disjoint address ranges cost only a sort; otherwise the cost grows with the number of
+// interleaved pieces. The result is exact, with one exception: a layout whose dimensions do not
+// nest, and which splits into more than a million runs, is assumed to overlap.
 bool any_overlap(std::span<const BlockMemory> blocks);
-// True where any byte of `a` is also a byte of `b`; what either shares with itself does not count.
+// Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);
 
 void zero(const BlockMemory& memory);

@@ -9,8 +9,8 @@
 namespace kvstore {
 namespace {
 
-// Four threads saturate one socket's memory on the machines we know; more only take cores from the
-// engine.
+// Four copy threads typically saturate the memory bandwidth of a CPU socket. More would only take
+// cores from the inference engine.
 constexpr unsigned kThreadsMax = 4;
 constexpr unsigned kSocketThreads = 16;
 constexpr std::chrono::milliseconds kCopierLook{50};
@@ -51,10 +51,10 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
   wake_.notify_all();
   for (size_t i = job.next.fetch_add(1); i < num_units; i = job.next.fetch_add(1)) work(i);
   std::unique_lock lock(mutex_);
-  std::erase(jobs_, &job);  // nobody joins from here on
+  std::erase(jobs_, &job);  // No more worker threads can join the job after this.
   while (!left_.wait_for(lock, kCopierLook, [&] { return job.num_inside == 0; })) {
     lock.unlock();
-    Interrupt::look();  // the helpers' work sees it, and ends
+    Interrupt::look();  // Only this thread can detect Ctrl-C. The workers see the result and stop.
     lock.lock();
   }
 }
@@ -63,7 +63,8 @@ Copier& Copier::for_sockets() {
   const std::lock_guard lock(mutex_);
   try {
     if (for_sockets_ == nullptr) for_sockets_ = std::make_unique<Copier>(kSocketThreads);
-  } catch (const std::system_error&) {  // The system has no threads left.
+  } catch (const std::system_error&) {
+    // If no more threads can be created, the existing pool does the work.
     return *this;
   }
   return *for_sockets_;

@@ -1,7 +1,7 @@
-// Several threads for one large batch of copies. The caller works too; helpers join while there is
-// work.
-// Threads: run() from any thread, also at the same time. Helpers need nothing but the work's own
-//   memory.
+// Copier is a thread pool that runs a large batch of copies in parallel. The calling thread takes
+// part in the work.
+// Threads: several threads may call run() at once. The worker threads need only the memory that the
+// work refers to.
 #pragma once
 
 #include <atomic>
@@ -18,7 +18,8 @@ namespace kvstore {
 
 class Copier {
  public:
-  // `threads` in all, the caller of run() included; 0: by the CPUs that the process may use.
+  // `threads` includes the thread that calls run(). A value of 0 chooses a count from the CPUs
+  // available to the process.
   explicit Copier(unsigned threads);
   ~Copier();
   Copier(const Copier&) = delete;
@@ -26,10 +27,11 @@ class Copier {
 
   unsigned threads() const { return static_cast<unsigned>(helpers_.size()) + 1; }
 
-  // Calls work(i) once for each i below `num_units`, and returns when all have returned. With
-  // `alone` no helper is woken: below a few hundred KiB waking one costs more than it brings.
+  // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. With `alone`,
+  // the caller does all the work itself, which is faster than waking a thread below a few hundred
+  // KiB.
   void run(size_t num_units, bool alone, const std::function<void(size_t)>& work);
-  // More threads, for work that mostly waits for the network. They start at the first call.
+  // Returns a larger pool for work that mostly waits for the network. The pool starts on first use.
   Copier& for_sockets();
 
  private:
@@ -37,13 +39,14 @@ class Copier {
     const std::function<void(size_t)>* work;
     size_t num_units;
     std::atomic<size_t> next{0};
-    size_t num_inside = 0;  // helpers at work on it; guarded by mutex_
+    // `num_inside` counts the worker threads running the job. mutex_ guards it.
+    size_t num_inside = 0;
   };
   void help();
   void stop();
 
   std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   std::deque<Job*> jobs_;
   bool stopping_ = false;
   std::unique_ptr<Copier> for_sockets_;

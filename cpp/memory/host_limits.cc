@@ -16,7 +16,8 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kNoLimit = uint64_t{1} << 62;  // cgroup v1 writes a huge number for "max"
+// A limit at or above this value means unlimited, which cgroup v1 reports as a huge number.
+constexpr uint64_t kNoLimit = uint64_t{1} << 62;
 constexpr unsigned kIdMax = 1 << 16;
 constexpr const char* kNodesFolder = "/sys/devices/system/node/";
 constexpr const char* kHugePagesFolder = "/hugepages/hugepages-2048kB/";
@@ -38,7 +39,7 @@ uint64_t limit_in(const std::string& path) {
   return number_in(first_line(path)).value_or(kNoLimit);
 }
 
-// Returns the word after each of these names, in a file with a name and a value on each line.
+// Reads a file of "name value" lines, and returns the value for each of `names`.
 std::vector<std::string> fields_in(const std::string& path, const std::vector<std::string>& names) {
   std::vector<std::string> values(names.size());
   std::ifstream file(path);
@@ -85,11 +86,13 @@ std::string MemoryRoom::describe() const {
   return mib_text(available) + " available of the " + mib_text(limit) + " of " + owner;
 }
 
-// A container may see only its own cgroup, mounted as the root: the folders below it are missing.
+// The root of the cgroup mount is always included. A container may have its own cgroup mounted
+// there, in which case the paths in /proc/self/cgroup do not exist.
 std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controller) const {
   std::vector<Cgroup> groups;
   std::ifstream file(root_ + "/proc/self/cgroup");
-  for (std::string line; std::getline(file, line);) {  // "0::/group" or "4:memory:/group"
+  // A line looks like "0::/group" in cgroup v2, and like "4:memory:/group" in cgroup v1.
+  for (std::string line; std::getline(file, line);) {
     const size_t first = line.find(':'), second = line.find(':', first + 1);
     if (second == std::string::npos) continue;
     const std::string controllers = line.substr(first + 1, second - first - 1);
@@ -107,7 +110,7 @@ std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controlle
 
 unsigned HostLimits::cpus() const {
   IdList allowed = parse_id_list(fields_in(root_ + "/proc/self/status", {"Cpus_allowed_list:"})[0]);
-  // The mask of a virtual machine also names CPUs that could be plugged in.
+  // In a virtual machine, the affinity mask can include hot-pluggable CPUs that are offline.
   const IdList online = parse_id_list(first_line(root_ + "/sys/devices/system/cpu/online"));
   if (!online.empty()) allowed = common(allowed, online);
   const size_t count = allowed.empty() ? std::thread::hardware_concurrency() : allowed.size();
@@ -130,7 +133,8 @@ unsigned HostLimits::cpu_quota() const {
 MemoryRoom HostLimits::machine_memory() const {
   const auto kib = fields_in(root_ + "/proc/meminfo", {"MemAvailable:", "MemTotal:"});
   const auto available = number_in(kib[0]), total = number_in(kib[1]);
-  if (!available || !total) return {};  // Without /proc the kernel decides when pages are taken.
+  // Without /proc, memory is assumed to be unlimited, and a shortage shows only at allocation.
+  if (!available || !total) return {};
   return {*available << 10, *total << 10};
 }
 
@@ -141,13 +145,14 @@ MemoryRoom HostLimits::memory() const {
 MemoryRoom HostLimits::cgroup_memory() const {
   MemoryRoom room;
   for (const auto& [name, folder, v2] : cgroups("memory")) {
-    // Above memory.high the kernel throttles a process until it all but stands still.
+    // memory.high counts as a limit too, because above it the kernel throttles a process severely.
     const uint64_t limit =
         v2 ? std::min(limit_in(folder + "memory.max"), limit_in(folder + "memory.high"))
            : limit_in(folder + "memory.limit_in_bytes");
     if (limit >= kNoLimit) continue;
     uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
-    // The lists of files leave out shared memory, which cannot be dropped.
+    // Reclaimable cache does not count as used. The active_file and inactive_file counters suit
+    // this, because they exclude shared memory, which the kernel cannot drop.
     const std::string total = v2 ? "" : "total_";
     for (const std::string& cache :
          fields_in(folder + "memory.stat",
@@ -187,7 +192,8 @@ bool HostLimits::transparent_huge_pages() const {
          line.find("[deny]") == std::string::npos;
 }
 
-// The capability counts only in the host's own user namespace, which maps every user.
+// CAP_IPC_LOCK lifts the mlock() limit only in the host's user namespace, which is recognized by a
+// uid_map that covers all users.
 uint64_t HostLimits::lockable_bytes() const {
   const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
   const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;

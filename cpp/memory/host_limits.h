@@ -1,5 +1,6 @@
-// What the kernel lets this process have, as /proc and /sys tell it: CPUs, memory, huge pages,
-// locked memory and NUMA nodes. Every call reads the files anew. Threads: any.
+// HostLimits reads this process's resource limits from /proc and /sys: CPUs, memory, huge pages,
+// locked memory and NUMA nodes. Nothing is cached.
+// Threads: the class is thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -9,35 +10,42 @@
 
 namespace kvstore {
 
-using IdList = std::vector<unsigned>;           // of NUMA nodes or CPUs, ascending
-IdList parse_id_list(const std::string& text);  // the kernel's form: "0-3,8"
+using IdList = std::vector<unsigned>;  // An IdList holds NUMA node or CPU ids in ascending order.
+IdList parse_id_list(const std::string& text);  // Parses the kernel's format, such as "0-3,8".
 std::string id_list_text(const IdList& ids);
 
-// The tightest of the host's and all enclosing cgroups' bounds. Reclaimable cache counts as free.
+// MemoryRoom describes the tightest memory limit among the host and the enclosing cgroups.
+// Reclaimable cache counts as available.
 struct MemoryRoom {
   uint64_t available = UINT64_MAX;
   uint64_t limit = UINT64_MAX;
-  std::string owner = "the host";  // of the limit
+  std::string owner = "the host";  // Messages use this text to say who imposes the limit.
   std::string describe() const;
 };
 
 class HostLimits {
  public:
-  explicit HostLimits(std::string root = "") : root_(std::move(root)) {}  // Tests make up a root.
+  // Tests pass a `root` directory that contains a fake /proc and /sys.
+  explicit HostLimits(std::string root = "") : root_(std::move(root)) {}
 
-  // Those of the affinity mask, or fewer if a cgroup's quota, rounded up, allows no more. At least 1.
+  // Returns the number of CPUs in the affinity mask, capped by cpu_quota(). The result is at least
+  // 1.
   unsigned cpus() const;
-  unsigned cpu_quota() const;  // All processes of the cgroup share it; UINT_MAX if there is none.
+  // Returns the cgroup's CPU quota, rounded up, or UINT_MAX if there is none. All processes in the
+  // cgroup share the quota.
+  unsigned cpu_quota() const;
   MemoryRoom machine_memory() const;
-  MemoryRoom cgroup_memory() const;  // It is unbounded if no limit can be seen.
+  MemoryRoom cgroup_memory() const;  // Reports unlimited memory if no cgroup limit is visible.
   MemoryRoom memory() const;
-  // In reserved huge pages of 2 MiB, on the NUMA nodes of the cpuset and within the cgroups' limits.
+  // Returns how many bytes of reserved 2 MiB huge pages this process can still get, given its
+  // cpuset and cgroup limits.
   uint64_t huge_bytes() const;
-  bool transparent_huge_pages() const;  // for shared memory
-  uint64_t lockable_bytes() const;      // UINT64_MAX if there is no limit
+  bool transparent_huge_pages() const;  // Returns whether THP is enabled for shared memory.
+  uint64_t lockable_bytes() const;  // Returns the mlock() limit, or UINT64_MAX if there is none.
 
-  IdList memory_nodes() const;  // that the cpuset allows
-  // Those of them that have CPUs. A node without any is a GPU's memory, or a slower tier.
+  IdList memory_nodes() const;  // Returns the NUMA nodes whose memory the cpuset allows.
+  // Returns the allowed NUMA nodes that have CPUs. A node without CPUs is GPU memory or a slower
+  // memory tier.
   IdList socket_nodes() const;
   IdList cpus_of(unsigned node) const;
 
@@ -46,7 +54,8 @@ class HostLimits {
     std::string name, folder;
     bool v2;
   };
-  std::vector<Cgroup> cgroups(const std::string& controller) const;  // from ours up to the root
+  // Returns this process's cgroup, followed by its ancestors up to the root.
+  std::vector<Cgroup> cgroups(const std::string& controller) const;
 
   std::string root_;
 };

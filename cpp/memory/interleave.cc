@@ -21,12 +21,14 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
   return mask;
 }
 
-struct MemoryPolicy {  // as numactl sets one
+// `MemoryPolicy` is the process's NUMA policy, as set by numactl for example.
+struct MemoryPolicy {
   int mode = MPOL_DEFAULT;
   IdList nodes;
-  // Such a policy fills the nearest of its nodes first. vLLM gives one to an engine on two sockets.
+  // Returns whether the policy only restricts the set of NUMA nodes, and fills the nearest one
+  // first. vLLM sets such a policy for an engine that spans two sockets.
   bool only_confines() const {
-    constexpr int kPreferredMany = 5;  // Linux 5.15; older headers lack it
+    constexpr int kPreferredMany = 5;  // Headers before Linux 5.15 lack MPOL_PREFERRED_MANY.
     return mode == MPOL_BIND || mode == kPreferredMany;
   }
 };
@@ -85,7 +87,7 @@ void Interleave::visit(uint32_t frame) const {
   if (visit_.empty()) return;
   const std::vector<uint64_t> mask = mask_of(visit_[frame % visit_.size()]);
   if (syscall(SYS_sched_setaffinity, 0, mask.size() * sizeof mask[0], mask.data()) == 0) return;
-  if (frame >= visit_.size()) return;  // It was said in the first round.
+  if (frame >= visit_.size()) return;  // Only the first frame of each NUMA node logs the warning.
   add_notice("warning", "the pool is not evenly interleaved over the NUMA nodes " +
                             id_list_text(nodes_) + ": this process may neither set a memory " +
                             "policy nor run on the CPUs of each; give it CAP_SYS_NICE");

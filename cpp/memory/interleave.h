@@ -1,7 +1,8 @@
-// Spreads a pool over NUMA nodes, so that no socket's memory serves all GPUs alone.
+// Interleave spreads a pool over NUMA nodes, so that one CPU socket's memory does not have to serve
+// all GPUs.
 //
-// It sets a memory policy. A container's seccomp filter often forbids that; the thread that
-// populates then visits the nodes' CPUs in turn, and a frame lands where it is first touched.
+// It normally calls mbind(), but a container's seccomp filter often forbids that. The fallback is
+// first-touch placement: the populating thread moves to another node's CPUs for each 2 MiB frame.
 #pragma once
 
 #include <span>
@@ -12,16 +13,21 @@ namespace kvstore {
 
 class Interleave {
  public:
-  // `wanted` is "auto", "local" or a list of nodes. This says what is wrong with it, if anything.
+  // Validates the NUMA option, which is "auto", "local" or a list of nodes. Returns an error
+  // message, or an empty string if the option is valid.
   static std::string check(const HostLimits& host, const std::string& wanted);
   Interleave(const HostLimits& host, const std::string& wanted);
-  void apply(std::span<uint8_t> pool);  // before any of it is populated
-  void visit(uint32_t frame) const;     // It may change the calling thread's CPU affinity.
+  void apply(std::span<uint8_t> pool);  // REQUIRES: no page of the pool is populated yet.
+  // Call this before populating a frame. If mbind() has failed, it moves the calling thread to the
+  // CPUs of the NUMA node that should hold the frame.
+  void visit(uint32_t frame) const;
   const std::string& describe() const { return description_; }
 
  private:
-  IdList nodes_;               // If it is empty, the kernel places the pages as it does others.
-  std::vector<IdList> visit_;  // the CPUs of each node, unless a policy is set
+  IdList nodes_;  // An empty list leaves page placement to the kernel.
+  // `visit_` holds each NUMA node's CPUs for first-touch placement, and is cleared if mbind()
+  // succeeds.
+  std::vector<IdList> visit_;
   std::string description_;
 };
 

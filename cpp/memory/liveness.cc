@@ -16,7 +16,8 @@ void wake_all(const LivenessWord& word) { syscall(SYS_futex, &word, FUTEX_WAKE, 
 
 }  // namespace
 
-// Where the kernel refuses the list, the word is never marked, and clients go by the sockets.
+// If set_robust_list fails, the futex is never marked, and clients notice the node's death only
+// when its sockets close.
 void LivenessMark::tie_to_this_thread(LivenessWord& word) {
   static_assert(sizeof head_ == sizeof(robust_list_head));
   entry_ = &head_;
@@ -35,13 +36,14 @@ LivenessWatch::LivenessWatch(const LivenessWord& word, std::function<void()> end
         }
         waiting_.store(false);
         if (!owner_ended()) return;
-        wake_all(word_);  // The kernel wakes only one.
+        wake_all(word_);  // The kernel wakes only one waiter, which must wake the other clients.
         ended();
       }) {}
 
 LivenessWatch::~LivenessWatch() {
   stopping_.store(true);
-  while (waiting_.load()) {  // It may be just about to wait.
+  // The wake-up is repeated, because the thread misses it if it is just about to call FUTEX_WAIT.
+  while (waiting_.load()) {
     wake_all(word_);
     std::this_thread::sleep_for(std::chrono::microseconds(50));
   }

@@ -1,8 +1,12 @@
-// A word of shared memory by which clients learn of a node's death as it begins.
+// Local clients detect a node's death early through a robust futex in shared memory. Waiting for
+// its sockets to close would be too slow after an OOM kill:
 //
-// A dying process closes its sockets only after it has unmapped its memory. That is too late if it
-// was killed for memory: the kernel then looks for the next victim, while the clients' mappings
-// still keep the pool. So the word is a robust futex, which the kernel marks before all that.
+//   1. The kernel kills the node, which unmaps all its memory before it closes its sockets.
+//   2. The clients still map the pool, so no memory is freed.
+//   3. The kernel looks for another process to kill.
+//
+// The kernel marks a robust futex before the unmapping starts, so clients can free the pool in
+// time.
 #pragma once
 
 #include <atomic>
@@ -14,23 +18,24 @@ namespace kvstore {
 
 using LivenessWord = std::atomic<uint32_t>;
 
-// The node's side.
+// A node uses LivenessMark to make the kernel signal its death to local clients.
 class LivenessMark {
  public:
-  // The word is marked when the calling thread ends, in whatever way.
-  // REQUIRES: this object and the word outlive that thread, which locks no robust mutex.
+  // Makes the kernel mark `word` when the calling thread exits for any reason.
+  // REQUIRES: this object and `word` outlive the thread, and the thread locks no robust mutex.
   void tie_to_this_thread(LivenessWord& word);
 
  private:
-  void* entry_ = nullptr;  // the one entry of the kernel's list
-  struct {                 // robust_list_head
+  void* entry_ = nullptr;  // `entry_` is the only entry of the thread's robust futex list.
+  struct {                 // The layout matches the kernel's robust_list_head.
     void** first;
     intptr_t word_offset;
     void* pending;
   } head_{};
 };
 
-// A client's side. A thread of its own calls `ended` once. The constructor throws system_error.
+// A client uses LivenessWatch to wait for a node's death. A dedicated thread then calls `ended`
+// once. The constructor throws system_error if that thread cannot start.
 class LivenessWatch {
  public:
   LivenessWatch(const LivenessWord& word, std::function<void()> ended);

@@ -1,6 +1,8 @@
-// Memory lent to calls under way, so that nobody fills what another reads or fills.
-// Threads: any.
-// Owns: nothing: a loan points to the caller's list of blocks, which outlives it.
+// Loans tracks the caller's memory that running calls are using, so that no call writes memory that
+// another call is reading or writing.
+//
+// Threads: the class is thread-safe.
+// Ownership: a Loan refers to the caller's list of blocks, which must outlive it.
 #pragma once
 
 #include <cstdint>
@@ -19,7 +21,9 @@ class Loans {
     ~Loan();
     Loan(const Loan&) = delete;
     Loan& operator=(const Loan&) = delete;
-    bool granted() const { return granted_; }  // false: it overlaps with another, one being written
+    // Returns false if the memory overlaps that of another running call, and either call writes to
+    // it.
+    bool granted() const { return granted_; }
 
    private:
     Loans& loans_;
@@ -32,7 +36,7 @@ class Loans {
 
  private:
   std::mutex mutex_;
-  std::vector<const Loan*> granted_;  // guarded by mutex_
+  std::vector<const Loan*> granted_;  // mutex_ guards this list.
 };
 
 }  // namespace kvstore

@@ -20,8 +20,9 @@ constexpr size_t kCacheLineBytes = 64;
 
 enum class CopyKind { kGather, kScatter, kScatterStreaming };
 
-// `streaming`: past the cache, for whole lines that nobody reads soon. A load into pages with the
-// token first ran 1.3 times as fast. REQUIRES: then `to` on 16 bytes.
+// Stores 16 bytes. With `streaming`, the store is non-temporal, which suits whole cache lines that
+// are not read soon. That made loading into token-major KV pages 1.3 times as fast.
+// REQUIRES: `to` is 16-byte aligned if `streaming` is set.
 template <bool streaming>
 void store16(uint8_t* to, const void* from) {
 #if defined(__x86_64__)
@@ -34,7 +35,8 @@ void store16(uint8_t* to, const void* from) {
   std::memcpy(to, from, 16);
 }
 
-// Streaming stores are not ordered with the ordinary one that later says the block is there.
+// Non-temporal stores need a fence, or the later store that publishes the block could overtake
+// them.
 void finish_stores() {
 #if defined(__x86_64__)
   _mm_sfence();
@@ -56,9 +58,9 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
 }
 
 // ---- transposing -------------------------------------------------------------------------------
-// A square of as many elements a side as a register of 16 bytes holds is transposed by shuffles:
-// after each of log2(side) rounds, in which registers half a square apart are zipped, the elements
-// stand one binary digit further. One element at a time ran at a twelfth of the speed.
+// A square tile, with one 16-byte register per row, is transposed in log2(side) rounds of shuffles.
+// Each round interleaves row i with row i + side/2. This is 12 times as fast as copying one element
+// at a time.
 
 template <class T>
 struct Register {
@@ -68,7 +70,8 @@ struct Register {
 template <class T>
 inline constexpr size_t kSide = 16 / sizeof(T);
 
-// The elements of a and b by turns: those of the first halves, or of the second.
+// Interleaves the elements of the first halves of `a` and `b`, or with `second`, of their second
+// halves.
 template <class T, bool second, size_t... i>
 Register<T> zip(Register<T> a, Register<T> b, std::index_sequence<i...>) {
   constexpr size_t first = second ? kSide<T> / 2 : 0;
@@ -99,7 +102,7 @@ void transpose_square(uint8_t* to, int64_t to_stride, const uint8_t* from, int64
     store16<streaming>(to + static_cast<int64_t>(i) * to_stride, &lines[i]);
 }
 
-// The matrix's columns are lines of touching elements: line[i] of the matrix is column i of ours.
+// Copies between a matrix whose columns are contiguous in memory and the row-major buffer `ours`.
 template <CopyKind way, class T, class Ours>
 void transpose(const PieceMatrix& matrix, Ours* ours) {
   constexpr size_t side = kSide<T>;
@@ -133,9 +136,9 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
   }
 }
 
-// ---- pieces as they are ------------------------------------------------------------------------
+// ---- copying without transposing ----------------------------------------------------------------
 
-// `fixed`: the size of a piece where the compiler shall know it.
+// A nonzero `fixed` gives the piece size at compile time, so that the compiler can inline the copy.
 template <CopyKind way, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;
@@ -146,7 +149,7 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   };
   Axis outer{matrix.rows, matrix.row_stride, matrix.columns * bytes};
   Axis inner{matrix.columns, matrix.column_stride, bytes};
-  // The far memory is walked in order of its addresses: ours is in the cache.
+  // The loops walk the strided matrix in address order, because only the buffer `ours` is in cache.
   if (std::abs(outer.stride) < std::abs(inner.stride)) std::swap(outer, inner);
   for (uint64_t i = 0; i < outer.count; ++i) {
     uint8_t* piece = matrix.base + static_cast<int64_t>(i) * outer.stride;

@@ -1,13 +1,14 @@
-// Rows of small pieces, copied to or from contiguous memory in which they follow each other.
-// Threads: pure functions over the caller's memory.
+// The functions in this file copy a strided 2-D array of small pieces to or from a contiguous
+// buffer.
+// Threads: the functions have no state, so any thread may call them.
 #pragma once
 
 #include <cstdint>
 
 namespace kvstore {
 
-// `rows` x `columns` pieces of `piece_bytes`, a row after the other in logical order. Strides in
-// bytes, of either sign.
+// A PieceMatrix has `rows` x `columns` pieces of `piece_bytes` each, whose logical order is
+// row-major. Strides are in bytes, and may be negative.
 struct PieceMatrix {
   uint8_t* base;
   uint64_t piece_bytes;
@@ -19,8 +20,9 @@ struct PieceMatrix {
   uint64_t bytes() const { return piece_bytes * rows * columns; }
 };
 
-// `ours` has matrix.bytes() and shares none with the matrix. Elements of 1, 2, 4 or 8 bytes whose
-// neighbours lie in the next row (a transposed array) are moved by whole squares.
+// gather() copies the matrix into the contiguous buffer `ours`, and scatter() does the reverse.
+// Transposed arrays with elements of 1, 2, 4 or 8 bytes take a SIMD fast path.
+// REQUIRES: `ours` holds matrix.bytes() bytes, and does not overlap the matrix.
 void gather(const PieceMatrix& matrix, uint8_t* ours);
 void scatter(const PieceMatrix& matrix, const uint8_t* ours);
 

@@ -9,14 +9,15 @@
 namespace kvstore {
 namespace {
 
-// A broken rule of this file: going on would hand one piece of memory to two owners.
+// Aborts if a pool invariant is broken, because continuing could give the same memory to two
+// owners.
 void require_in_pool(bool holds, const char* rule) {
   if (holds) return;
   fprintf(stderr, "kvstore: pool invariant broken: %s\n", rule);
   abort();
 }
 
-// Calls use(frame, first cell, cells) for each frame a large slot has cells in.
+// Calls use(frame, first_cell, num_cells) for each run of a large slot's cells within one frame.
 template <class Use>
 void for_each_run(const Extents& extents, Use&& use) {
   for (const Extent& extent : extents) {
@@ -49,7 +50,7 @@ Shape shape_in(SizeClass size_class, uint64_t bytes) {
 
 Shape shape_of(uint64_t bytes) {
   if (bytes > cell_bytes(0)) return shape_in(kLargeClass, bytes);
-  // The class with the smallest cell that still holds it: classes are in falling order.
+  // This binary search finds the smallest cell that fits. Higher classes have smaller cells.
   SizeClass best = 0;
   SizeClass high = kNumClasses;
   while (best + 1 < high) {
@@ -144,7 +145,8 @@ void Pool::mark_frame_taken(uint32_t frame) {
   --num_free_frames_;
 }
 
-// REQUIRES: what needs it finds nothing in the frames of its own size.
+// Takes a free frame, reclaiming an idle frame if necessary.
+// REQUIRES: the size class that needs the frame has no free cell left.
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
     if (idle_.size == 0) return std::nullopt;
@@ -172,7 +174,7 @@ void Pool::cut(uint32_t frame, SizeClass size_class) {
   num_open_cells_ += cells;
 }
 
-// `count` free frames, side by side if such a run exists. REQUIRES: num_free_frames_ >= count.
+// Takes `count` free frames, consecutive ones if possible. REQUIRES: num_free_frames_ >= count.
 std::vector<uint32_t> Pool::collect_frames(uint32_t count) {
   std::vector<uint32_t> found;
   found.reserve(count);
@@ -187,7 +189,7 @@ std::vector<uint32_t> Pool::collect_frames(uint32_t count) {
       found.clear();
     }
   }
-  if (found.size() < count) {  // no run: take what there is
+  if (found.size() < count) {  // There are not enough consecutive frames, so any will do.
     found.clear();
     for (uint32_t frame = 0; found.size() < count; ++frame) {
       if (frames_[frame].kind == FrameKind::kFree) found.push_back(frame);
@@ -234,11 +236,11 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
                [&](uint32_t frame, uint32_t, uint32_t cells) { count_taken(frame, cells, taken); });
 }
 
-// An idle cut frame becomes a free frame again.
+// Turns an idle frame back into a free frame by destroying its unused slots.
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // The last of its slots to go makes it free.
+    // break_large() frees the frame when it destroys the frame's last slot.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -258,13 +260,14 @@ void Pool::break_frame(uint32_t frame) {
 
 // ---- large slots -------------------------------------------------------------------------------
 
-// Cells any large slot could have without an eviction.
+// Returns how many cells are available for large slots without eviction.
 uint64_t Pool::free_cells() const {
   const uint64_t frames = uint64_t{num_free_frames_} + idle_.size - num_idle_of_[kLargeClass];
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Up to `most` cells in a row: the first run that is long enough, else the longest.
+// Adds up to `most` consecutive free cells of a frame to a large slot, and returns their number. It
+// picks the first run that is long enough, or else the longest.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -290,7 +293,7 @@ uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* l
   return best_cells;
 }
 
-// A free large slot is no more; frames without any become free.
+// Destroys a free large slot, and frees any frame that has no slots left.
 void Pool::break_large(SlotId slot) {
   unlist_large(slot);
   const LargeSlot large = std::move(large_.at(slot));
@@ -322,7 +325,8 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Makes the next cell of the class's begun frame a slot, which is on no list.
+// Creates a slot from the next unused cell of the size class's current frame. The slot is not put
+// on a free list.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -385,8 +389,9 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Frames that are only begun may be a quarter of the pool. Beyond that a class gets one when it has
-// borrowed half as much.
+// Returns whether a small block should use large cells instead of starting a new frame for its size
+// class. That happens once partly used frames make up a quarter of the pool. A class that has
+// borrowed half a frame's worth of cells gets its own frame anyway.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -411,7 +416,7 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // Still odd: an older grant or lease of this slot can no longer match.
+  // Adding 2 keeps the generation odd (uncommitted), and invalidates older grants and leases.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};
@@ -424,7 +429,8 @@ std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
 
 void Pool::take_each(std::span<const uint64_t> lengths,
                      const std::function<void(size_t, Taken)>& use) {
-  constexpr size_t kSlotsPerLock = 256;  // Other threads need the lock to commit and to free.
+  // The lock is released after this many slots, so that other threads can commit and free.
+  constexpr size_t kSlotsPerLock = 256;
   for (size_t i = 0; i < lengths.size();) {
     const std::lock_guard lock(mutex_);
     for (const size_t end = std::min(lengths.size(), i + kSlotsPerLock); i < end; ++i) {

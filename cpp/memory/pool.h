@@ -1,19 +1,21 @@
-// Slots in a segment: who has which memory. Knows sizes and frames, nothing of keys.
+// Pool is the allocator for a node's DRAM. It divides a segment into 2 MiB frames, and hands out
+// one slot per block. It knows block sizes, but cannot look up keys.
 //
-// Life of a frame:
-//   1. add_frames(): populated, free.
-//   2. *cut* into equal cells: for one class of small blocks, each in a cell; or for large blocks,
-//      each in as many cells as it needs, wherever they are.
-//   3. When none of its cells is in use it is idle; it keeps its slots for the next blocks of their
-//      size until another size needs the room. Then it is broken back into a free frame.
-// Life of a slot: take() → granted → commit() → committed → free(), or granted → free(). A freed
-//   slot keeps its shape on the free list of its size. Generations only grow: odd while granted or
-//   free, even while committed.
+// A frame goes through these states:
+//   1. Free: add_frames() has added it, after it was backed with memory.
+//   2. Cut: it is divided into equal cells, like a slab. A small block takes one cell of its size
+//      class. A large block takes as many cells as it needs, from any frames.
+//   3. Idle: none of its cells is in use. It keeps its slots for blocks of the same size, and
+//      becomes free again when another size needs the memory.
 //
-// Threads: every method takes the pool's mutex, which is the innermost lock. Owns no memory but its
-//   tables.
-// Invariant: each cell of each cut frame belongs to one slot, or to none yet (audit()). Large
-//   blocks cannot fragment the pool: any free cells will do, side by side where there are such.
+// A slot is granted by take(), committed by commit(), and released from either state by free(). A
+// freed slot keeps its cells, and goes on the free list for its size. A slot's generation only
+// grows; it is even while the slot is committed, and odd otherwise.
+//
+// Threads: the class is thread-safe. Its mutex is the innermost lock.
+// Ownership: the pool owns only its tables. The Segment owns the memory.
+// Invariants: a cell belongs to at most one slot, which audit() checks. Large blocks cannot
+// fragment the pool, because they can use any free cells, although they prefer adjacent ones.
 #pragma once
 
 #include <array>
@@ -38,9 +40,9 @@ inline constexpr SlotId kNoSlot = UINT32_MAX;
 inline constexpr uint32_t kNoFrame = UINT32_MAX;
 inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 
-// Size classes of small blocks by cells per frame: {8..15} x 2^k from 16 on, eight per power of
-// two, so that many sizes share few classes and a cell wastes at most a ninth. Above 128 KiB a
-// block has a list of cells of 8 KiB: a class would waste up to half.
+// Blocks of up to 128 KiB use size classes. There are eight classes per power of two, with {8..15}
+// x 2^k cells per frame, so a cell wastes at most a ninth of its size. Larger blocks use a list of
+// 8 KiB cells instead, because a size class could waste up to half.
 using SizeClass = uint8_t;
 inline constexpr SizeClass kNumClasses = 89;
 inline constexpr SizeClass kLargeClass = kNumClasses;
@@ -48,32 +50,36 @@ inline constexpr SizeClass kLargeClass = kNumClasses;
 uint32_t cells_per_frame(SizeClass size_class);
 uint64_t cell_bytes(SizeClass size_class);
 
-// What a block of some length needs.
+// A Shape is the size class and the number of cells that a block needs.
 struct Shape {
   SizeClass size_class = kLargeClass;
   uint32_t cells = 1;
   auto operator<=>(const Shape&) const = default;
 };
 Shape shape_of(uint64_t bytes);
-Shape shape_in(SizeClass size_class, uint64_t bytes);  // of a block in a slot of that class
+// Returns the shape that a block of `bytes` has when it is stored in the given size class.
+Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
-// How many slots of a shape empty frames hold, and how many frames so many slots need.
+// slots_in() returns how many slots of a shape fit into `frames` empty frames. frames_for() is its
+// inverse.
 uint64_t slots_in(uint64_t frames, const Shape& shape);
 uint64_t frames_for(uint64_t slots, const Shape& shape);
 
-// Which table entry a committed slot belongs to: a stripe's number, and kEntryBits of an id in it.
+// An EntryRef identifies the block table entry that owns a committed slot. The high bits hold the
+// table stripe, and the low kEntryBits hold the entry's id within that stripe.
 using EntryRef = uint32_t;
 inline constexpr EntryRef kNoEntry = UINT32_MAX;
 inline constexpr unsigned kEntryBits = 24;
 inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 
 struct PoolUsage {
-  uint64_t capacity_bytes = 0;  // populated frames
-  uint64_t free_bytes = 0;      // free frames and free slots
-  uint64_t taken_bytes = 0;     // granted and committed slots, by their shape
+  uint64_t capacity_bytes = 0;  // The capacity counts only frames that are backed with memory.
+  uint64_t free_bytes = 0;      // Free memory includes both free frames and free slots.
+  uint64_t taken_bytes = 0;  // `taken_bytes` is the full size of all granted and committed slots.
   uint32_t free_frames = 0;
-  uint32_t largest_free_run = 0;  // frames
-  uint64_t slots = 0;             // granted or committed
+  // `largest_free_run` is the largest number of consecutive free frames.
+  uint32_t largest_free_run = 0;
+  uint64_t slots = 0;  // `slots` counts the granted and committed slots.
 };
 
 class Pool {
@@ -89,57 +95,67 @@ class Pool {
     uint64_t generation = 0;
     Extents extents;
   };
-  // A slot for `bytes`, out of free memory of any shape; empty if that does not suffice. Where many
-  // classes have begun a frame each, a further one borrows large cells for its first blocks.
+  // Allocates a slot for `bytes`, or returns nullopt if there is not enough free memory. If many
+  // size classes already have a partly used frame, a new class stores its first blocks in cells of
+  // the large class instead of taking a frame of its own.
   std::optional<Taken> take(uint64_t bytes);
-  // Takes a slot for each length until one finds no room. `use` runs under the pool's lock.
+  // Allocates a slot for each length, and stops at the first failure. `use` runs under the pool's
+  // lock.
   void take_each(std::span<const uint64_t> lengths, const std::function<void(size_t, Taken)>& use);
   std::optional<Taken> take_in(SizeClass size_class, uint64_t bytes);
-  // REQUIRES: granted. Fills in the header, makes the generation even, and returns the slot's class.
+  // Commits a slot: fills in its header, makes its generation even, and returns its size class.
+  // REQUIRES: the slot is granted.
   SizeClass commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
                    EntryRef entry);
-  // Granted or committed → free.
+  // REQUIRES: the slot is granted or committed.
   void free(SlotId slot);
 
-  // REQUIRES: granted or committed until this returns.
+  // REQUIRES: the slot stays granted or committed during the call.
   Extents extents(SlotId slot, uint64_t length) const;
-  // Slots of `shape` that take() could hand out without any eviction, counted up to `most`.
+  // Returns how many slots of `shape` take() could allocate without eviction, capped at `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
-  // A slot in one frame. Eviction frees a frame by evicting all its occupants.
+  // An Occupant is a slot in use within a frame. Eviction frees a frame by evicting all its
+  // occupants.
   struct Occupant {
     SlotId slot;
-    EntryRef entry;  // kNoEntry: granted, nobody may evict it
+    EntryRef entry;  // kNoEntry means that the slot is not committed yet, and cannot be evicted.
   };
   std::vector<Occupant> occupants(uint32_t frame) const;
-  // Where the slot is, or was: it may have been given away since the caller learnt of it.
+  // Returns the frames that the slot occupies. The result is only a hint, because the slot may have
+  // been freed or reused since the caller saw it.
   std::vector<uint32_t> frames_of(SlotId slot) const;
 
-  // ---- a pool that outlives its process (pool_adoption.cc)
+  // ---- warm restart (pool_adoption.cc)
   struct Place {
     SizeClass size_class = kLargeClass;
     uint64_t length = 0;
     Extents extents;
   };
-  Place place_of(SlotId slot, uint64_t length) const;  // REQUIRES: granted or committed
-  // Grants the slot at this place; nothing if that is no slot's, or is taken.
-  // REQUIRES: nothing but adopt() has taken a slot yet.
+  // Returns the slot's location for a later adopt(). REQUIRES: the slot is granted or committed.
+  Place place_of(SlotId slot, uint64_t length) const;
+  // Grants a slot at the location where the previous process stored a block. Returns nullopt if the
+  // location is invalid or already taken.
+  // REQUIRES: all slots so far were allocated by adopt().
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // The free memory of each class in frames that have blocks. No other class can use it.
+  // Holes counts, for each size class, the free bytes in its partly used frames. No other class can
+  // use that memory.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
-  std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;  // a few, the emptiest first
-  // Grants all that is free in a frame of that class, so that take_in() gives memory elsewhere.
+  // Returns a few partly used frames of the size class, emptiest first.
+  std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;
+  // Allocates all free cells of a frame, so that take_in() cannot place blocks there while the
+  // frame is being emptied.
   std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
-  uint32_t free_frames() const;  // whole ones
+  uint32_t free_frames() const;  // Counts only the frames that belong to no size class.
   uint64_t taken_bytes() const;
   uint64_t capacity_bytes() const;
   PoolUsage usage() const;
-  // Walks everything; a description of the first contradiction, or empty.
+  // Checks all invariants. Describes the first violation, or returns an empty string.
   std::string audit() const;
 
  private:
@@ -152,20 +168,22 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    uint32_t num_owned = 0;           // cells inside slots; of small ones the first so many
-    uint32_t num_taken = 0;           // cells inside granted or committed slots
-    std::unique_ptr<SlotId[]> cells;  // the slot each belongs to, or kNoSlot
+    // This many cells belong to slots. In a frame for small blocks, they are the first cells.
+    uint32_t num_owned = 0;
+    uint32_t num_taken = 0;           // This many cells belong to granted or committed slots.
+    std::unique_ptr<SlotId[]> cells;  // cells[i] is the slot that owns cell i, or kNoSlot.
     Neighbours idle;
     Neighbours open;
   };
-  // Frames, each on it at most once; `links` is its place in them.
+  // FrameList is an intrusive doubly linked list of frames. `links` selects the member of Frame
+  // that holds the links.
   struct FrameList {
     Neighbours Frame::*links;
     uint32_t head = UINT32_MAX;
     uint32_t size = 0;
   };
   struct Slot {
-    SlotId previous = kNoSlot;  // free list
+    SlotId previous = kNoSlot;  // `previous` and `next` link the slot into a free list.
     SlotId next = kNoSlot;
     EntryRef entry = kNoEntry;
     SlotState state = SlotState::kVacant;
@@ -174,8 +192,9 @@ class Pool {
   static_assert(sizeof(Slot) == 16);
   struct LargeSlot {
     uint32_t cells = 0;
-    Extents extents;                   // neighbours joined
-    SizeClass borrower = kLargeClass;  // the class of the block that has it
+    Extents extents;  // Adjacent cells are merged into one extent.
+    // If a small block borrows this large slot, this is the block's own size class.
+    SizeClass borrower = kLargeClass;
   };
   struct FreeList {
     SlotId head = kNoSlot;
@@ -219,24 +238,28 @@ class Pool {
 
   Segment& segment_;
   mutable std::mutex mutex_;
-  // Guarded by mutex_ from here on.
+  // mutex_ guards the members below.
   std::vector<Frame> frames_;
-  std::vector<uint64_t> free_bits_;  // one bit a free frame
+  std::vector<uint64_t> free_bits_;  // This bitmap has a set bit for each free frame.
   uint32_t num_free_frames_ = 0;
   uint32_t num_populated_ = 0;
-  size_t free_hint_ = 0;          // word to start looking in
-  FrameList idle_{&Frame::idle};  // cut frames with no cell taken
+  size_t free_hint_ = 0;          // The search for a free frame starts at this word of free_bits_.
+  FrameList idle_{&Frame::idle};  // Idle frames have a size class, but no cell in use.
   uint32_t num_idle_of_[kNumClasses + 1] = {};
-  FrameList open_{&Frame::open};  // cut for large slots, with cells that belong to none
+  // Open frames hold large blocks, and still have cells that belong to no slot.
+  FrameList open_{&Frame::open};
   uint64_t num_open_cells_ = 0;
-  uint64_t num_kept_cells_ = 0;  // in free large slots
+  // `num_kept_cells_` counts the cells of large slots that are on a free list.
+  uint64_t num_kept_cells_ = 0;
   std::vector<Slot> slots_;
   std::vector<SlotId> vacant_slots_;
   FreeList free_small_[kNumClasses];
-  uint32_t carving_[kNumClasses];            // the frame of each class with uncarved cells, if any
-  std::map<uint32_t, FreeList> free_large_;  // by cells
+  // carving_[c] is the frame from which size class c creates new slots, or kNoFrame.
+  uint32_t carving_[kNumClasses];
+  std::map<uint32_t, FreeList> free_large_;  // Each cell count has its own free list.
   std::unordered_map<SlotId, LargeSlot> large_;
-  uint64_t num_borrowed_[kLargeClass + 1] = {};  // large cells, by the class of their block
+  // num_borrowed_[c] counts the large cells that hold blocks of size class c.
+  uint64_t num_borrowed_[kLargeClass + 1] = {};
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;
 };

@@ -1,4 +1,5 @@
-// A new process makes slots where the last one had its blocks (node/warm_restart.h).
+// In a warm restart, these methods recreate slots at the locations where the previous process
+// stored its blocks (node/warm_restart.h).
 #include <algorithm>
 
 #include "memory/pool.h"

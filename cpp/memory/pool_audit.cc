@@ -1,4 +1,4 @@
-// Looking at a pool without changing it: what it holds, and whether its accounts agree (pool.h).
+// This file has the read-only methods of Pool: usage queries and consistency checks.
 #include <algorithm>
 
 #include "memory/pool.h"
@@ -18,7 +18,7 @@ Extents Pool::extents(SlotId slot, uint64_t length) const {
   return first_extents(slot, length);
 }
 
-// REQUIRES: mutex_ held.
+// REQUIRES: mutex_ is held.
 Extents Pool::first_extents(SlotId slot, uint64_t length) const {
   if (slots_[slot].size_class != kLargeClass) return {{segment_.header(slot).offset, length}};
   Extents extents = large_.at(slot).extents;

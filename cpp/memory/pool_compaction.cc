@@ -1,4 +1,5 @@
-// What the pool does so that a frame can be emptied by moving its blocks (node/compactor.h).
+// The Pool methods in this file support the compactor, which frees a frame by moving its blocks
+// elsewhere (node/compactor.h).
 #include <algorithm>
 
 #include "memory/pool.h"
@@ -22,7 +23,8 @@ Pool::Holes Pool::holes() const {
   return holes;
 }
 
-// It looks only where slots were freed last, since a large pool has too many frames for a search.
+// The search covers only frames with recently freed cells, because scanning a large pool is too
+// slow.
 std::vector<uint32_t> Pool::frames_with_holes(SizeClass size_class) const {
   constexpr size_t kFramesMax = 16, kSlotsMax = 1024;
   const std::lock_guard lock(mutex_);
@@ -60,7 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // From here on the class fills its holes before it begins a frame.
+  // Idle frames are freed first, so that moved blocks fill partly used frames instead of empty
+  // ones.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

@@ -14,23 +14,24 @@
 #include "values/system.h"
 
 #ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23  // Linux 5.14; older headers lack it
+#define MADV_POPULATE_WRITE 23  // Headers before Linux 5.14 lack this constant.
 #endif
 #ifndef F_SEAL_FUTURE_WRITE
-#define F_SEAL_FUTURE_WRITE 0x0010  // Linux 5.1
+#define F_SEAL_FUTURE_WRITE 0x0010  // Headers before Linux 5.1 lack this constant.
 #endif
 
 namespace kvstore {
 namespace {
 
-// Memory that stays free for everything else when a pool has its full size.
+// At least this much host memory must remain free once the pool is fully populated.
 constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
-// A pool that grows leaves more, up to this, since its engine may grow too.
+// A growing pool leaves up to this much memory free, because the inference engine may grow too.
 constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
-constexpr uint64_t kBytesPerPageTableByte = 512;  // An entry of 8 bytes maps 4 KiB.
+constexpr uint64_t kBytesPerPageTableByte = 512;  // An 8-byte page table entry maps 4 KiB.
 constexpr uint64_t kBytesPerPopulatingThread = uint64_t{1} << 30;
 constexpr unsigned kPopulatingThreadsMax = 8;
-constexpr unsigned kHuge2MiB = 21U << 26;  // MFD_HUGE_2MB; a host's default may be 1 GiB
+// The page size (MFD_HUGE_2MB) is explicit, because a host's default huge page may be 1 GiB.
+constexpr unsigned kHuge2MiB = 21U << 26;
 
 bool is_hugetlb(int fd) {
   constexpr uint32_t kHugetlbfsMagic = 0x958458F6;
@@ -54,7 +55,8 @@ PrivateSlab::PrivateSlab(size_t bytes)
 
 PrivateSlab::~PrivateSlab() { munmap(mapping_, bytes_ + kBytes); }
 
-// The pages are chosen first, since reserved huge pages are not part of the available memory.
+// The page type is chosen before free memory is checked, because the kernel does not count reserved
+// huge pages as available memory.
 std::unique_ptr<Segment> Segment::create(const Options& options, std::string* error) {
   if (options.bytes > uint64_t{UINT32_MAX / 2} * kFrameBytes) {
     *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
@@ -108,9 +110,11 @@ bool Segment::fits(std::string* error) {
       *error = "this process can have " + mib_text(huge) + " in huge pages, too few for " + pool;
       return false;
     }
-    return true;  // They are never swapped out, so nothing is locked.
+    return true;  // Huge pages are never swapped out, so the mlock() limit does not apply.
   }
-  if (options_.grow) {  // Its tables are made for its full size at once.
+  if (options_.grow) {
+    // A growing pool is capped at the host's memory, because its tables are allocated in full up
+    // front.
     if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
       add_notice("warning", pool + " cannot grow beyond the host's " + mib_text(total));
       num_frames_ = static_cast<uint32_t>(total / kFrameBytes);
@@ -131,7 +135,8 @@ bool Segment::fits(std::string* error) {
 }
 
 std::string Segment::shortage() const {
-  if (pages_ == Pages::kReservedHuge) return "";  // Mapping them has reserved them all.
+  // Reserved huge pages cannot run out, because mmap() has already claimed all that the pool needs.
+  if (pages_ == Pages::kReservedHuge) return "";
   const MemoryRoom room = host_.memory();
   const uint64_t spare = options_.grow ? std::clamp(std::min(room.limit / 16, bytes() / 4),
                                                     kSpareBytes, kGrowingSpareBytesMax)
@@ -150,7 +155,7 @@ bool Segment::make_file(std::string* error) {
   return true;
 }
 
-// Its memory is there already, so nobody is asked for it.
+// Reuses the previous process's memfd. Its memory is already allocated, so no limit is checked.
 bool Segment::keep_file(std::string* error) {
   struct stat found {};
   data_fd_ = fcntl(options_.kept_fd, F_DUPFD_CLOEXEC, 0);
@@ -164,7 +169,8 @@ bool Segment::keep_file(std::string* error) {
 
 bool Segment::map_data(std::string* error) {
   const uint64_t bytes = this->bytes();
-  // Addresses first, one frame too many, so that frames can be aligned to huge pages.
+  // The address range is reserved with one extra frame, so that the pool can be aligned to huge
+  // pages.
   reservation_bytes_ = bytes + kFrameBytes;
   reservation_ = mmap(nullptr, reservation_bytes_, PROT_NONE,
                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -190,7 +196,8 @@ bool Segment::map_data(std::string* error) {
 }
 
 bool Segment::map_headers(std::string* error) {
-  // As long as it can ever need to be; pages appear when a header is first written.
+  // The header file is sized for the maximum number of slots. It is sparse, so unused headers cost
+  // no memory.
   slots_max_ = static_cast<uint32_t>(
       std::min<uint64_t>(uint64_t{num_frames_} * kSlotsPerFrameMax, uint64_t{kNoSlot} - 1));
   header_bytes_ = uint64_t{slots_max_} * sizeof(SlotHeader);
@@ -209,7 +216,7 @@ bool Segment::map_headers(std::string* error) {
   headers_ = static_cast<SlotHeader*>(mapped);
   madvise(mapped, file_bytes, MADV_DONTFORK);
   madvise(mapped, file_bytes, MADV_DONTDUMP);
-  // From here on nobody, this process included, can map the headers writable again.
+  // After sealing, no process can map the headers writable. The existing mapping stays writable.
   if (fcntl(header_fd_, F_ADD_SEALS,
             F_SEAL_FUTURE_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
     *error = errno == EINVAL ? "kvstore needs Linux 5.1 or later, to seal the pool's headers"
@@ -226,13 +233,15 @@ Segment::~Segment() {
   if (header_fd_ >= 0) close(header_fd_);
 }
 
-// One thread takes up to a second for each GiB of small pages. Half of the CPUs are left to engines.
+// One thread needs up to a second to populate a GiB of 4 KiB pages, so large pools use several.
+// Half of the CPUs are left to the inference engines.
 unsigned Segment::populating_threads() const {
   const unsigned cpus = std::clamp(host_.cpus() / 2, 1U, kPopulatingThreadsMax);
   return static_cast<unsigned>(std::clamp<uint64_t>(bytes() / kBytesPerPopulatingThread, 1, cpus));
 }
 
-// A call backs one frame: meanwhile no thread of the process can map memory, not even to allocate.
+// Each system call populates only one frame, because it blocks mmap(), and so possibly malloc(), in
+// all other threads of the process.
 bool Segment::populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error) {
   std::vector<std::string> errors(count);
   helpers.run(count, false, [&](size_t i) {
@@ -247,13 +256,13 @@ bool Segment::populate(uint32_t first, uint32_t count, Copier& helpers, std::str
 
 bool Segment::back(uint32_t frame, std::string* error) {
   const uint64_t offset = uint64_t{frame} * kFrameBytes;
-  // Touching unbacked shared memory would end in SIGBUS when there is none; these calls return an
-  // error.
+  // madvise() and fallocate() return an error if memory is unavailable, whereas touching the pages
+  // would raise SIGBUS.
   int done;
   do {
     done = madvise(data_ + offset, kFrameBytes, MADV_POPULATE_WRITE);
   } while (done != 0 && (errno == EINTR || errno == EAGAIN));
-  if (done != 0 && errno == EINVAL) {  // a kernel without it
+  if (done != 0 && errno == EINVAL) {  // Kernels before 5.14 lack MADV_POPULATE_WRITE.
     do {
       done = fallocate(data_fd_, 0, static_cast<off_t>(offset), kFrameBytes);
     } while (done != 0 && errno == EINTR);

@@ -1,11 +1,10 @@
-// The payload memory of a node in one memfd, with its slot headers in a memfd of their own.
+// A Segment is a node's shared memory: one memfd for block data, and one for the slot headers.
 //
-// Threads: everything is constant after create() but the pages themselves. populate() may run
-//   beside any use of frames populated before. Headers are written by the owner of the slot only
-//   (see pool.h for who that is).
-// Owns: both descriptors and both mappings. Neither mapping is inherited by a forked child.
-// Invariants: the data memfd cannot be resized; the header memfd cannot be mapped writable by
-//   anybody else.
+// Threads: after create(), only the memory's contents change. populate() may run while frames that
+// are already populated are in use. Only a slot's owner writes its header (see pool.h).
+// Ownership: the segment owns both descriptors and both mappings. A forked child inherits neither
+// mapping.
+// Invariants: the data memfd cannot be resized, and no other process can map the headers writable.
 #pragma once
 
 #include <algorithm>
@@ -22,51 +21,59 @@
 
 namespace kvstore {
 
-// What stands beside every slot. A peer that maps the headers reads them; only the owner writes.
+// SlotHeader is the shared metadata of one slot. The node writes it, and local clients only read
+// it.
 struct SlotHeader {
-  std::atomic<uint64_t> generation;  // odd: granted or free; even: committed
-  uint64_t length;                   // bytes of the block
-  uint64_t offset;                   // of the first extent in the segment
+  std::atomic<uint64_t> generation;  // The generation is even only while the slot is committed.
+  uint64_t length;                   // `length` is the block's length in bytes.
+  uint64_t offset;  // The slot's first extent starts at this offset in the segment.
   uint32_t num_extents;
-  uint32_t content_id;  // CRC32C of the part table
+  uint32_t content_id;  // The content id is the CRC32C of the block's part checksums.
   BlockKey key;
 };
 static_assert(sizeof(SlotHeader) == 64);
 
-// What follows the headers in their file. A client finds it by the file's size.
+// SegmentTail is stored at the end of the header file, where a client finds it by the file's size.
 struct SegmentTail {
   LivenessWord liveness;
-  // If this is zero when the node dies, a client frees the pool's pages, and all clients discard what
-  // they copy from then on. It counts hits, views, clients that do not know this rule, a next process
-  // that will get the pool, and reserved huge pages, where touching a freed page can raise SIGBUS.
+  // `num_needs` counts the reasons to keep the pool's pages after the node dies. If it is zero at
+  // that point, a client frees the pages, and all clients discard whatever they copy afterwards.
+  //
+  // The reasons are open hits and views, older clients that do not know this rule, a pending warm
+  // restart, and reserved huge pages, where touching a freed page can raise SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
 class Segment {
  public:
   struct Options {
-    uint64_t bytes = 0;               // rounded up to whole frames
-    bool lock_memory = false;         // mlock every frame as it is populated
-    bool grow = false;                // It need not fit into the memory that is available now.
-    std::string huge_pages = "auto";  // Reserved ones are used if they can be; also "on" and "off".
-    std::string numa = "auto";        // as Interleave takes it
-    std::string host_root{};          // as HostLimits takes it
-    int kept_fd = -1;  // The memory of an earlier process, in place of new one. It is duplicated.
+    uint64_t bytes = 0;        // The size is rounded up to whole 2 MiB frames.
+    bool lock_memory = false;  // With `lock_memory`, each frame is mlock()ed as it is populated.
+    bool grow = false;  // A growing pool may be larger than the memory that is available now.
+    // The values are "on", "off" and "auto", which uses reserved huge pages if there are enough.
+    std::string huge_pages = "auto";
+    std::string numa = "auto";  // The value is "auto", "local" or a list of NUMA nodes.
+    std::string host_root{};    // Tests set this to a directory with a fake /proc and /sys.
+    // In a warm restart, this is the previous process's memfd. The segment duplicates the
+    // descriptor, and allocates no new memory.
+    int kept_fd = -1;
   };
 
-  // Null with a reason a person can act on, if the machine or the cgroup is short of memory, or the
-  // limit on locked memory is too low. It populates one frame, so it returns at once for any size.
+  // Creates a segment. Only one frame is populated, so the call is fast for any size. Returns null
+  // and sets `error` if, for example, the host or cgroup lacks memory or the mlock() limit is too
+  // low.
   static std::unique_ptr<Segment> create(const Options& options, std::string* error);
   ~Segment();
   Segment(const Segment&) = delete;
   Segment& operator=(const Segment&) = delete;
 
-  // Backs frames [first, first + count) with memory. False with a reason if there is none.
-  // It may move the calling thread and the helpers to the CPUs of other NUMA nodes.
+  // Backs frames [first, first + count) with memory, or returns false and sets `error`. The call
+  // may change the CPU affinity of the calling thread and of the `helpers` threads.
   bool populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error);
-  unsigned populating_threads() const;  // that this size is worth
-  // Says why the next kFramesPerCheck frames should not be populated now; empty if they may be.
-  // Populating does not fail when ordinary memory runs out: the kernel kills a process.
+  unsigned populating_threads() const;  // Returns a suitable thread count for populate().
+  // Call shortage() before populating each group of this many frames, and stop if it returns a
+  // message. The check is needed because populate() does not fail when ordinary memory runs out:
+  // the OOM killer runs instead.
   static constexpr uint32_t kFramesPerCheck = 16;
   std::string shortage() const;
 
@@ -75,7 +82,7 @@ class Segment {
   uint32_t num_frames() const { return num_frames_; }
   uint32_t slots_max() const { return slots_max_; }
   uint64_t bytes() const { return uint64_t{num_frames_} * kFrameBytes; }
-  const char* pages() const;  // "hugetlb", "transparent huge" or "4 KiB"
+  const char* pages() const;  // Returns "hugetlb", "transparent huge" or "4 KiB".
   bool has_reserved_pages() const { return pages_ == Pages::kReservedHuge; }
   const std::string& numa() const { return interleave_.describe(); }
   int data_fd() const { return data_fd_; }
@@ -99,7 +106,7 @@ class Segment {
   const HostLimits host_;
   Interleave interleave_;
   uint8_t* data_ = nullptr;
-  void* reservation_ = nullptr;  // the mapping `data_` is aligned inside
+  void* reservation_ = nullptr;  // This larger mapping contains data_ at a 2 MiB boundary.
   uint64_t reservation_bytes_ = 0;
   SlotHeader* headers_ = nullptr;
   uint64_t header_bytes_ = 0;
@@ -109,12 +116,12 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Bytes [first, end) of a block, cut at extents and at parts: use(part, piece, whether it ends the
-// part).
+// Splits bytes [first, end) of a block at extent and part boundaries, and calls use(part_index,
+// piece, is_last_piece_of_part) for each piece.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {
-  uint64_t start = 0;  // of the extent, in the block
+  uint64_t start = 0;  // `start` is the current extent's offset within the block.
   for (const Extent& extent : extents) {
     uint64_t at = std::max(first, start);
     const uint64_t stop = std::min(end, start + extent.bytes);
@@ -129,12 +136,12 @@ void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t 
   }
 }
 
-// Zeroed private memory for tables, one huge page where the system gives them: a table larger than
-// the processor's page cache spends more time on finding pages than on reading them.
+// PrivateSlab is zeroed private memory for large tables. It uses transparent huge pages if
+// possible, because TLB misses would otherwise dominate the cost of lookups.
 class PrivateSlab {
  public:
   static constexpr size_t kBytes = size_t{2} << 20;
-  // kBytes, or a multiple that holds `bytes`. Throws bad_alloc.
+  // Allocates `bytes`, rounded up to a multiple of kBytes. Throws bad_alloc on failure.
   explicit PrivateSlab(size_t bytes);
   ~PrivateSlab();
   PrivateSlab(const PrivateSlab&) = delete;
