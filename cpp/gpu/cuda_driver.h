@@ -1,5 +1,6 @@
-// What we use of CUDA's driver API. The driver is opened at run time: without it, or without a GPU,
-// everything else works. Results are numbers, handles are pointers, and a device address has 64 bits.
+// This file declares the subset of the CUDA driver API that kvstore uses. The driver is loaded at
+// run time, so kvstore also works without CUDA or a GPU. To avoid CUDA's headers, results are
+// declared as int, handles as void*, and GPU addresses as uint64_t.
 #pragma once
 
 #include <cstddef>
@@ -11,15 +12,20 @@ namespace kvstore {
 namespace cuda {
 
 inline constexpr int kSuccess = 0, kNotReady = 600, kNotSupported = 801;
-inline constexpr int kDeviceOrdinal = 9;        // attribute of an address
-inline constexpr unsigned kNonBlocking = 1;     // a stream that does not wait for the default one
-inline constexpr int kHighestPriority = -100;   // The driver clamps it to its own range.
-inline constexpr unsigned kDisableTiming = 2;   // of an event
-inline constexpr unsigned kPortableMapped = 3;  // Every GPU may address this pinned memory.
-inline constexpr int kInStreamOrder = 1;        // how a batch reads its sources
-inline constexpr int kRelaxed = 2;              // capture mode: calls of this thread break none
-inline constexpr int kThisContext = 0;          // whose memory NICs have written
-inline constexpr int kForItsWork = 100;         // for whom it must be there
+inline constexpr int kDeviceOrdinal = 9;  // This pointer attribute says which GPU owns an address.
+// A CUDA stream created with this flag does not synchronize with the default stream.
+inline constexpr unsigned kNonBlocking = 1;
+inline constexpr int kHighestPriority = -100;  // The driver clamps stream priorities to its range.
+inline constexpr unsigned kDisableTiming = 2;  // A CUDA event with this flag records no timestamp.
+// The PORTABLE and DEVICEMAP flags make pinned host memory addressable by every GPU.
+inline constexpr unsigned kPortableMapped = 3;
+inline constexpr int kInStreamOrder = 1;  // A batched copy reads its sources in stream order.
+// In the relaxed capture mode, a thread's calls do not invalidate a CUDA graph capture.
+inline constexpr int kRelaxed = 2;
+// This flush target selects the GPUDirect RDMA writes to the current context's GPU.
+inline constexpr int kThisContext = 0;
+// This flush scope makes RDMA writes visible to the GPU that owns the memory.
+inline constexpr int kForItsWork = 100;
 
 struct CopyAttributes {
   int source_order;
@@ -64,16 +70,17 @@ struct CudaDriver {
                 unsigned block_y, unsigned block_z, unsigned shared_bytes, void* stream,
                 void** arguments, void** extra);
   int (*bus_id)(char* text, int bytes, int device);
-  // Drivers since CUDA 11.3; else null.
+  // This function pointer is null for drivers older than CUDA 11.3.
   int (*flush_rdma_writes)(int target, int scope);
-  // Drivers since CUDA 12.8; else null.
+  // This function pointer is null for drivers older than CUDA 12.8.
   int (*copy_batch)(uint64_t* targets, uint64_t* sources, size_t* sizes, size_t count,
                     cuda::CopyAttributes* attributes, size_t* firsts, size_t num_attributes,
                     size_t* failed, void* stream);
 
-  // Returns the process's driver, or null with why. What failed is tried again by the next call.
+  // Loads the driver once per process. On failure it returns null and sets `error`, and the next
+  // call tries again.
   static const CudaDriver* open(std::string* error);
-  // True if it went well; else `error` says what did not.
+  // Returns whether `result` is a success. Otherwise it sets `error` to "CUDA cannot <what>: ...".
   bool worked(int result, const char* what, std::string* error) const;
 };
 

@@ -15,16 +15,17 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kCheckers = 8;  // A core checks about 10 GB/s, and PCIe 5 carries 55.
+constexpr unsigned kCheckers = 8;  // A core checksums about 10 GB/s, and PCIe 5 carries 55 GB/s.
 
 struct Process {
   std::mutex mutex;
-  // Guarded by mutex.
-  std::vector<std::unique_ptr<Device>> devices;  // by number; null where nobody has asked
+  // The mutex guards `devices`, which is indexed by GPU number. An entry is null until first use.
+  std::vector<std::unique_ptr<Device>> devices;
 };
 
 Process& process() {
-  static Process* const one = new Process();  // never destroyed: threads may use it until the end
+  // The object is leaked on purpose, because other threads may still use it during exit.
+  static Process* const one = new Process();
   return *one;
 }
 
@@ -34,7 +35,8 @@ std::string_view setting(const char* name) {
   return value == nullptr ? "" : value;
 }
 
-// Leaves `number` as it is if the variable is not set.
+// Parses an environment variable as a number in [least, most]. If the variable is not set, `number`
+// is left unchanged.
 bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* number,
                  std::string* error) {
   const std::string_view text = setting(name);
@@ -48,7 +50,8 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
   return false;
 }
 
-// Engines that each see one GPU by CUDA_VISIBLE_DEVICES still share the pod's CPUs.
+// Counts the pod's GPUs regardless of CUDA_VISIBLE_DEVICES, because engines that each see only one
+// GPU still share the pod's CPUs.
 unsigned gpus_of_pod() {
   std::error_code unreadable;
   unsigned count = 0;
@@ -79,7 +82,8 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 
 }  // namespace
 
-// A cgroup beyond its quota is stopped whole, so each rank leaves one CPU to the engine's launches.
+// Exceeding the CPU quota throttles the whole cgroup, including the engine. Each GPU's share of the
+// quota therefore leaves one CPU for the engine's kernel launches.
 unsigned checking_threads(const HostLimits& host, unsigned gpus) {
   const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
   return std::min({share, host.cpus(), kCheckers});
@@ -147,7 +151,8 @@ Device::~Device() {
 
 std::unique_ptr<Device> Device::open(int number, std::string* error) {
   const CudaDriver* const driver = CudaDriver::open(error);
-  void* context = nullptr;  // the one that CUDA's own libraries use, and torch
+  // `context` is the primary context, which torch and CUDA's libraries also use.
+  void* context = nullptr;
   if (driver == nullptr ||
       !driver->worked(driver->retain_context(&context, number), "open the GPU", error))
     return nullptr;
@@ -278,7 +283,7 @@ Copier& Device::checkers() const {
   return *checkers_;
 }
 
-// ---- what a device hands out -------------------------------------------------------------------
+// ---- GPU memory, pins and events ----------------------------------------------------------------
 
 DeviceMemory::~DeviceMemory() {
   const Device::Current current(device_);

@@ -1,15 +1,17 @@
-// GPUs and their memory. This is the folder's entry point.
-//   cuda_driver.h     the driver's functions, found at run time
-//   device_stream.h            a stream of ours, which moves blocks by DMA or by the kernel
-//   gather_scatter.h  the kernel; move_table.h makes its input
-//   packing.h         how the CPU reorders blocks where the kernel is not used
-//   pool_pin.h        pins a pool in the background
-//   self_test.h       decides at first use which paths a device takes
-//   gpu_call.h        what the threads of one put or get share
+// Device represents one GPU, and hands out CUDA streams, events and memory.
 //
-// Threads: any.
-// Owns: streams, events and pinned memory. The devices of `of` live as long as the process, as does
-//   what CUDA itself keeps of them.
+// Threads: Device is thread-safe.
+// Ownership: a Device owns its idle CUDA streams and their pinned buffers. Objects returned by
+// Device::of(), and their CUDA contexts, live until the process exits.
+//
+// The other files in this folder are:
+//   cuda_driver.h     loads the CUDA driver at run time
+//   device_stream.h   copies blocks on a CUDA stream, by DMA or with the kernel
+//   gather_scatter.h  implements the copy kernel, whose input move_table.h builds
+//   packing.h         lays out staging buffers when the kernel is not used
+//   pool_pin.h        pins a pool in the background
+//   self_test.h       checks at first use which copy methods work on a GPU
+//   gpu_call.h        holds the state that the threads of one put or get share
 #pragma once
 
 #include <atomic>
@@ -27,32 +29,34 @@
 
 namespace kvstore {
 
-// A GPU's page tables for pinned memory come out of its own memory. vLLM fills that, but for 512 MiB
-// that it leaves to all code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES). Pins take half.
+// Pinning host memory uses GPU memory for page tables. vLLM leaves only 512 MiB of GPU memory to
+// code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES), so pinning may use half of that by
+// default.
 inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
 
-// What a machine has, for people. `error`: why there is nothing.
+// DeviceReport lists the host's GPUs for diagnostics. If they cannot be listed, `error` says why.
 struct DeviceReport {
-  int driver_version = 0;  // 1000 * major + 10 * minor
+  int driver_version = 0;  // The version is encoded as 1000 * major + 10 * minor.
   std::vector<std::string> names, bus_ids;
   std::string error;
 };
 DeviceReport report_devices();
 
-// Returns how many threads checksum for each of a host's GPUs by default.
+// Returns the default number of checksum threads per GPU, for a host with `gpus` GPUs.
 unsigned checking_threads(const HostLimits& host, unsigned gpus);
 
 class Device;
 class DeviceStream;
 
-// A point in a stream: everything that it was given before.
+// DeviceEvent owns a CUDA event, which completes when all earlier work on its stream has finished.
 class DeviceEvent {
  public:
   DeviceEvent(const Device& device, void* event) : device_(device), event_(event) {}
   ~DeviceEvent();
   DeviceEvent(const DeviceEvent&) = delete;
   DeviceEvent& operator=(const DeviceEvent&) = delete;
-  // Whether the device has got there. Sets `error` where it never will.
+  // Returns whether the event has completed. Sets `error` if a CUDA failure means that it never
+  // will.
   bool done(std::string* error) const;
 
  private:
@@ -60,7 +64,7 @@ class DeviceEvent {
   void* const event_;
 };
 
-// Memory of ours on a device.
+// DeviceMemory owns an allocation of GPU memory.
 class DeviceMemory {
  public:
   DeviceMemory(const Device& device, uint64_t address, uint64_t bytes)
@@ -70,7 +74,7 @@ class DeviceMemory {
   DeviceMemory& operator=(const DeviceMemory&) = delete;
   const Device& device() const { return device_; }
   uint64_t address() const { return address_; }
-  // The host cannot touch it.
+  // The returned span holds GPU addresses, which the CPU must not dereference.
   std::span<uint8_t> bytes() const { return {reinterpret_cast<uint8_t*>(address_), bytes_}; }
 
  private:
@@ -79,7 +83,8 @@ class DeviceMemory {
   const uint64_t bytes_;
 };
 
-// While it lives, host memory is page-locked, and every GPU reaches it at the host's addresses.
+// A HostPin keeps a range of host memory page-locked until it is destroyed. Every GPU can access
+// the range at its host addresses.
 class HostPin {
  public:
   HostPin(const Device& device, void* memory) : device_(device), memory_(memory) {}
@@ -92,40 +97,45 @@ class HostPin {
   void* const memory_;
 };
 
-// How blocks move on a device, as its self-test and the environment have decided.
+// GpuPaths says which copy methods a GPU uses. The self-test and the KVSTORE_GPU_* environment
+// variables determine the values.
 struct GpuPaths {
-  void* kernel = nullptr;                 // Null: the CPU reorders blocks, and no pool is pinned.
-  bool batches = false;                   // Many copies go in one call.
-  bool pins = false;                      // The GPU reaches registered host memory.
-  unsigned sms = 8;                       // One launch runs on this many at most.
-  unsigned checkers = 1;                  // threads
-  std::optional<uint64_t> pin_bytes_max;  // of each pool
-  uint64_t pin_budget_bytes = kPinBudgetBytes;  // of the GPU's memory
+  // If the gather/scatter kernel is null, the CPU reorders blocks, and no pool is pinned.
+  void* kernel = nullptr;
+  bool batches = false;                   // The driver can submit many copies in one call.
+  bool pins = false;                      // The GPU can access registered host memory.
+  unsigned sms = 8;                       // A kernel launch uses at most this many SMs.
+  unsigned checkers = 1;                  // This many CPU threads compute checksums for the GPU.
+  std::optional<uint64_t> pin_bytes_max;  // At most this many bytes of each pool are pinned.
+  // The page tables for pinned pools may use this much GPU memory.
+  uint64_t pin_budget_bytes = kPinBudgetBytes;
   std::string why_staged, why_unbatched, why_unpinned;
   bool direct() const { return kernel != nullptr; }
 };
 
 class Device {
  public:
-  // The one that has this address. Null, with why.
+  // Returns the GPU that owns `address`. On failure it returns null and sets `error`.
   static const Device* of(uintptr_t address, std::string* error);
-  // A new object for the GPU of this number, with a self-test of its own. Null, with why.
+  // Creates a separate Device for GPU `number`, which runs its own self-test. On failure it returns
+  // null and sets `error`.
   static std::unique_ptr<Device> open(int number, std::string* error);
   Device(const CudaDriver& driver, int number, void* context);
   ~Device();
   Device(const Device&) = delete;
   Device& operator=(const Device&) = delete;
 
-  // The device's context, current in this thread until the end of the block. By default most of our
-  // calls would also break a graph that another thread is capturing; here they do not. One inside
-  // another of the same device makes no driver call.
+  // Current is a scope guard that makes the GPU's context current on this thread. It also selects
+  // the relaxed capture mode, so that driver calls do not invalidate a CUDA graph that another
+  // thread is capturing. A nested guard for the same GPU makes no driver calls.
   class Current {
    public:
     explicit Current(const Device& device);
     ~Current();
     Current(const Current&) = delete;
     Current& operator=(const Current&) = delete;
-    // Check this before making events, streams or memory: else they may be made on another device.
+    // Returns whether the context became current. Check this before creating events, streams or
+    // memory, which could otherwise end up on another GPU.
     bool entered(std::string* error) const;
 
    private:
@@ -133,34 +143,39 @@ class Device {
     const Device& device_;
     const Device* const outer_;
     int pushed_ = cuda::kSuccess;
-    int capture_mode_ = cuda::kRelaxed;  // then the thread's own
+    // While the guard is active, this holds the thread's previous capture mode.
+    int capture_mode_ = cuda::kRelaxed;
   };
 
-  // The first call runs the self-test. False, with why, if not even plain copies work; the next
-  // call then tries again.
+  // Runs the GPU's self-test on first use. Returns false and sets `error` if a setting is invalid
+  // or even plain copies fail. The next call then tries again.
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Says for people how blocks move, given the words for a device that passed its self-test.
+  // Describes the copy path for the user. Returns `direct` if the gather/scatter kernel is in use,
+  // and otherwise a text that explains why copies are staged.
   std::string describe(const std::string& direct) const;
 
-  std::string bus_id() const;  // as sysfs has it, or empty
+  std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.
   const CudaDriver& driver() const { return driver_; }
-  // `stream`: CUDA's handle, or 1 and 2 for its default streams. These three return null, with why.
+  // The next three methods return null and set `error` on failure. `stream` is a CUDA stream
+  // handle, where 1 and 2 mean the legacy and per-thread default streams.
   std::unique_ptr<DeviceEvent> record_event(uintptr_t stream, std::string* error) const;
   std::unique_ptr<DeviceMemory> allocate(uint64_t bytes, std::string* error) const;
   std::unique_ptr<HostPin> pin(std::span<uint8_t> memory, std::string* error) const;
-  // What NICs have written to this device is there for work that begins now. False, with why.
+  // Makes completed RDMA writes to this GPU visible to GPU work that starts afterwards. On failure
+  // it returns false and sets `error`.
   bool flush_rdma_writes(std::string* error) const;
 
-  // A lane for one thread. Null, with why. Given back, it stays for the next: page-locking is slow,
-  // and freeing waits for the engine's streams.
+  // Lends a CUDA stream to one thread, or returns null and sets `error`. give_stream() caches it
+  // for reuse, because pinning its buffers is slow, and freeing them waits for the engine's
+  // streams.
   std::unique_ptr<DeviceStream> take_stream(std::string* error) const;
   void give_stream(std::unique_ptr<DeviceStream> stream) const;
-  // Its threads checksum what the GPU moves; one core cannot keep up with PCIe.
+  // Returns the thread pool that checksums this GPU's transfers. One core cannot keep up with PCIe.
   Copier& checkers() const;
   std::atomic<uint32_t>& calls_running() const { return calls_running_; }
-  // The pins of all pools take this much of the GPU's own memory.
+  // Returns the counter of GPU memory that the page tables of all pinned pools use.
   std::atomic<uint64_t>& pin_cost_bytes() const { return pin_cost_bytes_; }
 
  private:
@@ -172,11 +187,12 @@ class Device {
 
   mutable std::mutex preparing_;
   mutable std::atomic<bool> prepared_{false};
-  mutable GpuPaths paths_;                     // It is constant once prepared.
-  mutable std::shared_ptr<void> test_memory_;  // Freeing it would wait for the engine's streams.
+  mutable GpuPaths paths_;  // The paths do not change once prepare() has succeeded.
+  // The self-test's memory stays allocated, because freeing it would wait for the engine's streams.
+  mutable std::shared_ptr<void> test_memory_;
 
   mutable std::mutex mutex_;
-  // Guarded by mutex_.
+  // mutex_ guards the members below.
   mutable std::vector<std::unique_ptr<DeviceStream>> idle_;
   mutable std::unique_ptr<Copier> checkers_;
 };

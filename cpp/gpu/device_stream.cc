@@ -8,11 +8,13 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
-// From this average length on, a copy engine is as fast as the kernel and takes no SM from the
-// model. Without batches each copy is a driver call, so they must be longer.
+// DMA is used if the pieces average at least this size. It is then as fast as the kernel, and takes
+// no SMs from the model. Without batching, each piece costs a driver call, so the threshold is
+// higher.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
 constexpr uint64_t kSinglePieceBytesMin = uint64_t{1} << 20;
-// Copies in one call. Driver 580 is reported to crash or hang with batches of tens of thousands.
+// Batches are kept small, because NVIDIA driver 580 is reported to crash or hang on batches of tens
+// of thousands of copies.
 constexpr size_t kBatchCopiesMax = 512;
 
 uint64_t num_pieces(const BlockMemory::Runs& runs) {
@@ -38,7 +40,8 @@ std::vector<DeviceCopy> copies_of(std::span<const BlockSpan> spans, FlatStride f
 
 }  // namespace
 
-// A high priority lets the kernel take its few SMs as soon as some of the model's blocks end.
+// The stream has the highest priority, so that the copy kernel gets its few SMs as soon as some of
+// the model's thread blocks finish.
 std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const GpuPaths& paths,
                                                  std::string* error) {
   const Device::Current current(device);
@@ -55,7 +58,7 @@ std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const Gpu
 DeviceStream::~DeviceStream() {
   const Device::Current current(device_);
   const CudaDriver& driver = device_.driver();
-  driver.synchronize(stream_);  // whatever it says: nothing is on its way any more
+  driver.synchronize(stream_);  // Even if this call fails, no copy is in flight afterwards.
   driver.destroy_stream(stream_);
   for (void* const memory : {halves_[0].memory, halves_[1].memory, table_.memory}) {
     if (memory != nullptr) driver.free_host(memory);
@@ -147,7 +150,7 @@ bool DeviceStream::launch(std::span<const BlockSpan> spans, FlatStride flat, Gpu
     std::string full;
     device_table_ = device_.allocate(table_.bytes, &full);
   }
-  // On a GPU that is full, the kernel reads its table across the bus.
+  // If the GPU has no memory left for the table, the kernel reads it from pinned host memory.
   const auto on_host = reinterpret_cast<uintptr_t>(host);
   const uint64_t address = device_table_ == nullptr ? on_host : device_table_->address();
   kernel::Launch argument = table.write(host, address, flow == GpuFlow::kToGpu);

@@ -1,7 +1,9 @@
-// A CUDA stream of our own with its buffers. It moves blocks between the engine's memory and flat
-// memory that the GPU reaches: by batched DMA where pieces are long, else by the kernel.
-// Threads: one at a time.
-// Owns: the stream, two pinned staging buffers, and the kernel's table.
+// DeviceStream copies blocks between the engine's KV pages and flat memory, such as the pinned
+// pool, on a private CUDA stream. It uses batched DMA for large pieces, and the gather/scatter
+// kernel for small ones.
+//
+// Threads: only one thread may use an object at a time.
+// Ownership: the object owns the CUDA stream, two pinned staging buffers, and the kernel's table.
 #pragma once
 
 #include <array>
@@ -20,13 +22,13 @@ enum class GpuFlow : uint8_t { kToGpu, kFromGpu };
 
 struct DeviceCopy {
   uintptr_t device;
-  uint8_t* host;  // or memory of ours on the device
+  uint8_t* host;  // Despite its name, this may also point to a staging buffer on the GPU.
   uint64_t bytes;
 };
 
 class DeviceStream {
  public:
-  // Null, with why. REQUIRES: `paths` outlives the lane.
+  // Returns null and sets `error` on failure. REQUIRES: `paths` outlives the stream.
   static std::unique_ptr<DeviceStream> open(const Device& device, const GpuPaths& paths,
                                             std::string* error);
   DeviceStream(const Device& device, const GpuPaths& paths, void* stream)
@@ -35,18 +37,22 @@ class DeviceStream {
   DeviceStream(const DeviceStream&) = delete;
   DeviceStream& operator=(const DeviceStream&) = delete;
 
-  // One of two staging buffers, so that one can be in use while the other is on its way. Null, with
-  // why. REQUIRES: nothing is on its way through this half.
+  // Returns staging buffer `half` (0 or 1), grown to at least `bytes`. The CPU can work on one
+  // buffer while the GPU copies the other. On failure it returns null and sets `error`.
+  // REQUIRES: no copy is in flight on this buffer.
   uint8_t* memory(size_t half, uint64_t bytes, std::string* error);
 
-  // These begin work whose targets share no byte. False, with why: some may have begun.
-  // REQUIRES: nothing is on its way, and no copy or span crosses the border of a HostPin.
+  // The next three methods start asynchronous copies: copy() uses DMA, launch() uses the kernel,
+  // and move() picks one of the two. On failure they return false and set `error`, but some copies
+  // may have started.
+  // REQUIRES: the stream is idle, the destinations do not overlap, and no copy or span crosses the
+  // boundary of a HostPin.
   bool copy(std::span<const DeviceCopy> copies, GpuFlow flow, std::string* error);
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
   bool launch(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
 
-  // Until all that was begun is done. It takes no deadline: a copy cannot be called back, and
-  // nothing is in front of ours.
+  // Waits for all started copies. There is no deadline, because a GPU copy cannot be cancelled, and
+  // no other work is queued on this stream.
   bool wait(std::string* error);
 
  private:
@@ -64,8 +70,9 @@ class DeviceStream {
   std::array<PinnedBuffer, 2> halves_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
-  // Freeing waits for all of the GPU's streams, the engine's too, so what was outgrown stays. Sizes
-  // double, so it is less than what is in use.
+  // Buffers that were replaced by larger ones stay allocated, because freeing them would wait for
+  // all streams of the GPU, including the engine's. Sizes double, so the waste is less than the
+  // memory in use.
   std::vector<void*> outgrown_;
   std::vector<std::unique_ptr<DeviceMemory>> outgrown_tables_;
 };

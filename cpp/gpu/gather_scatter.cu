@@ -1,9 +1,11 @@
-// The entry point of the kernel in gather_scatter.h. make_ptx.py compiles it to gather_scatter_ptx.h.
+// This file is the CUDA entry point of the kernel in gather_scatter.h. make_ptx.py compiles it to
+// gather_scatter_ptx.h.
 #include "gather_scatter.h"
 
 namespace kvstore::kernel {
 
-// Payload passes once, so it is marked as streaming: it must not push the model's data out of L2.
+// KV data is accessed only once, so it uses streaming loads and stores, which avoid evicting the
+// model's data from the L2 cache.
 struct GlobalMemory {
   template <class T>
   __device__ const T& table(u64 address, u32 index) const {

@@ -1,12 +1,12 @@
-// The gather/scatter kernel: it moves blocks between an engine's strided pages and flat memory (the
-// pinned pool, or a buffer of ours), and changes their order on the way.
+// The gather/scatter kernel copies blocks between an engine's strided KV pages and flat memory (the
+// pinned pool or a staging buffer), and converts their layout as it copies.
 //
-// gather_scatter.cu makes it a kernel, and the host shares its tables' types. NVRTC has no standard
-// library, so it includes nothing. After a change, run make_ptx.py and then
-// tests/cpp/translate_ptx.py.
+// A Move is a byte range of one block, and is divided into tiles. A warp copies one tile at a time,
+// in the order of the flat memory, so that its accesses cross PCIe as full packets.
 //
-// A *move* is some consecutive bytes of one block, cut into *tiles*. A warp takes one tile at a time
-// and walks it in the flat memory's order, so that its accesses cross PCIe as full packets.
+// gather_scatter.cu has the entry point, and host code shares the types in this file. The file
+// includes nothing, because NVRTC has no standard library. After changing the code, run make_ptx.py
+// and then tests/cpp/translate_ptx.py.
 #pragma once
 
 #ifdef __CUDACC__
@@ -24,16 +24,17 @@ using u64 = unsigned long long;
 
 constexpr u32 kWarpThreads = 32;
 constexpr u32 kBlockThreads = 512;
-constexpr u32 kWordsInFlight = 4;  // A thread loads them all before it stores one.
+constexpr u32 kWordsInFlight = 4;  // A thread loads this many words before it stores any of them.
 constexpr u32 kTileWords = kWarpThreads * kWordsInFlight;
 constexpr u32 kDims = 4;
-constexpr u32 kBytesMax = 1U << 31;  // Blocks are shorter than this.
+constexpr u32 kBytesMax = 1U << 31;  // The kernel handles only blocks smaller than this.
 
-// A GPU has no instruction that divides, so the host supplies the reciprocal.
+// GPUs have no integer division instruction, so Divisor multiplies by a reciprocal that the host
+// has computed.
 struct Divisor {
-  u64 reciprocal;  // (2^64 - 1) / value
+  u64 reciprocal;  // The reciprocal is (2^64 - 1) / value.
   u32 value;
-  // REQUIRES: number < kBytesMax.
+  // Returns number / value. REQUIRES: number < kBytesMax.
   KVSTORE_KERNEL_CODE u32 into(u32 number) const {
     const u64 next = number + 1;
     const u64 low = next * static_cast<u32>(reciprocal);
@@ -41,31 +42,34 @@ struct Divisor {
   }
 };
 
-// Consecutive runs of a block (block_memory.h) that differ only in their base, as layers do.
+// A Shape describes consecutive strided runs of a block (block_memory.h) that differ only in their
+// base address, as the layers of a model do.
 struct Shape {
   Divisor piece_bytes;
-  Divisor counts[kDims];  // the innermost first; an unused one is 1
+  Divisor counts[kDims];  // The innermost dimension comes first, and unused ones have count 1.
   u64 strides[kDims];
-  u32 first_byte;  // in the block
+  u32 first_byte;  // The shape starts at this byte offset within the block.
   u32 first_base;
 };
 
 struct Move {
-  u64 origin;      // of the block's strided memory
-  u64 flat;        // where byte 0 of the block would be in the flat memory
-  u32 first_byte;  // in the block
+  u64 origin;      // The block's strided runs are relative to this GPU address.
+  u64 flat;        // Byte 0 of the block corresponds to this address in the flat memory.
+  u32 first_byte;  // The move covers bytes [first_byte, end_byte) of the block.
   u32 end_byte;
   u32 first_tile;
   u32 end_tile;
   u32 shape;
-  u32 word_bytes;  // 1, 2, 4, 8 or 16: it divides every address and length of the move
+  // The access size is 1, 2, 4, 8 or 16 bytes, and divides every address and length of the move.
+  u32 word_bytes;
 };
 
 struct Launch {
-  u64 moves;  // These three are addresses of arrays on the device.
+  u64 moves;  // `moves`, `shapes` and `bases` are addresses of arrays that the GPU can read.
   u64 shapes;
   u64 bases;
-  // The flat memory has `flat_width` bytes every `flat_stride`: a reader's share of the heads.
+  // The kernel accesses `flat_width` bytes out of every `flat_stride` bytes of the flat memory.
+  // This lets a tensor-parallel rank read only its own attention heads.
   Divisor flat_width;
   u64 flat_stride;
   u32 num_moves;
@@ -77,7 +81,8 @@ struct alignas(16) Word16 {
   u64 low, high;
 };
 
-// `Memory` has table<T>(address, index), load<Word>(address) and store(address, word).
+// Returns the address of a block's byte in the engine's KV pages. The `Memory` type must provide
+// table<T>(address, index), load<Word>(address) and store(address, word).
 template <class Memory>
 KVSTORE_KERNEL_CODE u64 strided_address(const Launch& launch, const Move& move, const Shape& shape,
                                         u32 byte, Memory& memory) {
@@ -135,7 +140,7 @@ KVSTORE_KERNEL_CODE void copy_tile(const Launch& launch, const Move& move, const
   copy_words<unsigned char>(sources, targets, count, memory);
 }
 
-// Returns the number of the move that has this tile; it is `first` or a later one.
+// Returns the index of the move that contains `tile`, by binary search from index `first`.
 template <class Memory>
 KVSTORE_KERNEL_CODE u32 find_move(const Launch& launch, u32 first, u32 tile, Memory& memory) {
   for (u32 last = launch.num_moves - 1; first < last;) {
@@ -149,7 +154,7 @@ KVSTORE_KERNEL_CODE u32 find_move(const Launch& launch, u32 first, u32 tile, Mem
   return first;
 }
 
-// All that one thread does. Threads share nothing, so they may run in any order.
+// Does the work of one GPU thread. Threads share no state, so they may run in any order.
 template <class Memory>
 KVSTORE_KERNEL_CODE void run_thread(const Launch& launch, u32 thread, u32 threads, Memory& memory) {
   const u32 warps = threads / kWarpThreads;

@@ -1,5 +1,6 @@
-// One put or get of blocks on a GPU. Its blocks point here (BlockMemory::gpu), so whichever
-// transport they reach, in whichever thread, knows that the host must not touch them.
+// GpuCall holds the shared state of one put or get whose blocks are in GPU memory. Each block
+// points to the call (BlockMemory::gpu), so every transport and thread can see that the CPU must
+// not access the block directly.
 #pragma once
 
 #include <algorithm>
@@ -18,10 +19,10 @@
 
 namespace kvstore {
 
-// Threads: any.
+// GpuCall is thread-safe, except for set_engine_wait().
 class GpuCall {
  public:
-  // REQUIRES: the device is prepared.
+  // REQUIRES: device.prepare() has succeeded.
   GpuCall(const Device& device, uint64_t bytes) : device_(device), bytes_(bytes) {
     note_engine_work();
   }
@@ -29,15 +30,17 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // A save gives the GPU this much at a time. Slices are few, since each costs three driver calls,
-  // and short, since the last one is checksummed with nothing beside it.
+  // Returns how many bytes a save copies from the GPU at a time. Smaller slices would cost more
+  // driver calls (three each). Larger ones would add latency, because checksumming the last slice
+  // cannot overlap with a copy.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
-  // Sets what waits for the work that the engine has submitted before the call. It says whether it
-  // had to wait. REQUIRES: no other thread has the call yet.
+  // An EngineWait waits for the GPU work that the engine submitted before this call, and sets
+  // `*waited` if it had to block. Set it before sharing the call with other threads.
   using EngineWait = std::function<Status(bool* waited, std::string* error)>;
   void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
-  // Returns whether the engine's pages may be touched. REQUIRES: the device's context is current.
+  // Waits for the engine's earlier GPU work, and returns whether its KV pages may now be accessed.
+  // REQUIRES: the GPU's context is current.
   bool await_engine() {
     if (engine_wait_ == nullptr || engine_done_.load()) return true;
     std::string error;
@@ -50,9 +53,10 @@ class GpuCall {
     return !failed();
   }
   bool has_waited() const { return waited_.load(); }
-  Status gave_up() const { return gave_up_.load(); }  // why that wait has ended; else kOk
+  // Returns why the wait for the engine's GPU work was abandoned, or kOk if it was not.
+  Status gave_up() const { return gave_up_.load(); }
 
-  // After the first error nothing moves any more.
+  // Records the call's first error, which stops its remaining copies.
   void fail(const std::string& error) {
     const std::lock_guard lock(mutex_);
     if (error_.empty()) error_ = error;
@@ -70,7 +74,7 @@ class GpuCall {
   std::atomic<bool> engine_done_{false}, waited_{false};
   std::atomic<Status> gave_up_{Status::kOk};
   mutable std::mutex mutex_;
-  std::string error_;  // guarded by mutex_
+  std::string error_;  // mutex_ guards the error.
 };
 
 // Returns null for blocks in host memory.
@@ -78,14 +82,16 @@ inline GpuCall* gpu_of(std::span<const BlockMemory> blocks) {
   return blocks.empty() ? nullptr : blocks.front().gpu();
 }
 
-// A lane that one thread of a call has borrowed. The methods are DeviceStream's, and their errors go
-// to the call. When it ends, none of its work is on its way.
+// CallStream borrows a DeviceStream for one thread of a put or get, and records any error in the
+// GpuCall. The destructor waits until no copy is in flight.
 class CallStream {
  public:
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
     noted(stream_ != nullptr);
-    call.device().calls_running().fetch_add(1);  // A save that waits for its step has no lane yet.
+    // A call counts as running only while it holds a stream, so a save that is still waiting for
+    // its engine step does not count.
+    call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {
     if (wait()) call_.device().give_stream(std::move(stream_));

@@ -38,7 +38,7 @@ inline constexpr const char* kPtx = R"ptx(
 
 
 def file_of(package: str, name: str) -> str:
-    """The path of a file in an installed wheel."""
+    """Returns the path of a file in an installed wheel."""
     try:
         files = importlib.metadata.files(package) or []
     except importlib.metadata.PackageNotFoundError:
@@ -47,11 +47,12 @@ def file_of(package: str, name: str) -> str:
 
 
 def compile_kernel() -> str:
-    """The PTX, without the compiler's comments."""
+    """Compiles the kernel with NVRTC, and returns its PTX without comments."""
     path = file_of(NVRTC, "libnvrtc.so.12")
     if importlib.metadata.version(NVRTC) != NVRTC_VERSION:
         sys.exit(f"this needs NVRTC 12.0: pip install {NVRTC}=={NVRTC_VERSION}")
-    ctypes.CDLL(file_of(NVRTC, "libnvrtc-builtins.so.12.0"))  # NVRTC opens it by its name
+    # NVRTC opens its builtins library by name alone, so that library must be loaded first.
+    ctypes.CDLL(file_of(NVRTC, "libnvrtc-builtins.so.12.0"))
     nvrtc, program = ctypes.CDLL(path), ctypes.c_void_p()
 
     def strings(*texts: bytes) -> ctypes.Array[ctypes.c_char_p]:
@@ -75,7 +76,7 @@ def compile_kernel() -> str:
 
 
 def assemble(ptx: str) -> None:
-    """Prints what the kernel needs on each architecture. Spills to local memory are errors."""
+    """Prints the kernel's register use on each architecture, and exits if registers spill."""
     ptxas = shutil.which("ptxas") or file_of("nvidia-cuda-nvcc-cu12", "ptxas")
     strict = ["--warning-as-error", "--warn-on-spills", "--warn-on-local-memory-usage"]
     for architecture in ARCHITECTURES:
@@ -88,7 +89,7 @@ def assemble(ptx: str) -> None:
 
 
 def main() -> None:
-    """Writes the header, or checks it."""
+    """Regenerates the PTX header, or with --check verifies that it is up to date."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -43,7 +43,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   const auto [known, is_new] = known_.try_emplace(block.runs());
   if (!is_new) return known->second;
   const size_t first = shapes_.size();
-  if (block.runs() == nullptr) {  // One long piece serves all contiguous blocks.
+  if (block.runs() == nullptr) {
+    // All contiguous blocks share one shape, which is a single piece of the maximum size.
     add_run({0, kernel::kBytesMax, {}}, first);
   } else {
     for (const StridedRun& run : *block.runs()) add_run(run, first);
@@ -51,8 +52,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   return known->second = {first, shapes_.size()};
 }
 
-// The run extends the block's last shape if it has the same form. Dimensions beyond the kernel's
-// become bases.
+// Adds a run to the table, reusing the block's previous Shape if the sizes and strides match. Outer
+// dimensions beyond the kernel's limit (kDims) are expanded into a list of base addresses.
 void MoveTable::add_run(const StridedRun& run, size_t first_shape) {
   if (run.piece_bytes == 0) return;
   const bool follows = shapes_.size() > first_shape;

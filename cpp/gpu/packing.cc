@@ -52,8 +52,8 @@ Packing::Layout Packing::make_layout(const BlockMemory::Runs& runs) {
   return layout;
 }
 
-// Dimensions keep their logical order. Their strides become those they have when the run is walked
-// from the shortest stride to the longest, without gaps.
+// Lays out one strided run in the staging buffer. The dimensions keep their logical order, but get
+// dense strides, assigned from the smallest GPU stride to the largest.
 void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
                           BlockMemory::Runs* runs) {
   std::vector<size_t> order(run.dims.size());
@@ -63,14 +63,17 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
   uint64_t packed = run.piece_bytes;
   uintptr_t base = host;
   std::vector<int64_t> shape(order.size()), strides(order.size());
-  std::vector<StridedRun::Dim> apart;  // each step of these is a piece of its own
-  std::vector<uint64_t> steps;         // on the host
+  // A dimension with gaps on the GPU needs a separate copy for each of its indices.
+  std::vector<StridedRun::Dim> apart;
+  std::vector<uint64_t> steps;  // `steps` holds the host strides of the dimensions with gaps.
   for (const size_t i : order) {
     const auto [count, stride] = run.dims[i];
     const int64_t distance = std::abs(stride);
     shape[i] = static_cast<int64_t>(count);
     strides[i] = static_cast<int64_t>(packed);
-    if (stride < 0) {  // pieces begin at their lowest byte, on both sides
+    if (stride < 0) {
+      // With a negative stride, a copy must still start at the lowest address, on both GPU and
+      // host.
       strides[i] = -strides[i];
       base += (count - 1) * packed;
       piece.device -= (count - 1) * static_cast<uint64_t>(distance);
@@ -109,7 +112,9 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
   } else if (bytes == memory.bytes()) {
     for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
-  } else {  // the first in logical order lie anywhere
+  } else {
+    // The first bytes of a strided block may be scattered, so both layouts are walked piece by
+    // piece.
     MemoryCursor device(memory, 0), host(on_host_[block], 0);
     while (bytes > 0) {
       const std::span<uint8_t> theirs = device.next(bytes);

@@ -1,7 +1,10 @@
-// How blocks on a device stand in host memory on the staged path: bytes that touch are one copy, and the
-// copies lie one behind the other, in the device's own order. So a page whose heads and tokens are
-// woven into each other crosses as a whole; the host puts it in order while it copies and checks.
-// Threads: one at a time.
+// Packing lays out GPU blocks in a host staging buffer when the gather/scatter kernel is not used.
+// The buffer keeps the GPU's byte order, without gaps, so each contiguous GPU range needs only one
+// DMA copy.
+//
+// For example, a KV page with interleaved heads and tokens is copied whole. The CPU then reorders
+// it while it copies and checksums the block.
+// Threads: only one thread may use an object at a time.
 #pragma once
 
 #include <cstdint>
@@ -17,22 +20,25 @@ namespace kvstore {
 
 class Packing {
  public:
-  // `host` has room for all of the blocks. REQUIRES: they outlive this.
+  // REQUIRES: `host` has room for all blocks, and `blocks` outlives this object.
   Packing(std::span<const BlockMemory> blocks, uint8_t* host);
 
-  // The same bytes in the same logical order, on the host.
+  // Returns a view of each block in the staging buffer, with the same logical byte order as on the
+  // GPU.
   const std::vector<BlockMemory>& on_host() const { return on_host_; }
-  // What lies between the two for the first `bytes` of a block.
+  // Appends the DMA copies that transfer a block's first `bytes` between the GPU and the staging
+  // buffer.
   void add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* copies) const;
 
  private:
-  // A piece of touching bytes, relative to the block's origin, and to where the block is packed.
+  // A Piece is one contiguous copy. `device` is an offset from the block's origin on the GPU, and
+  // `host` is an offset from the block's start in the staging buffer.
   struct Piece {
     uint64_t device;
     uint64_t host;
     uint64_t bytes;
   };
-  struct Layout {  // of all blocks with the same runs
+  struct Layout {  // Blocks with the same strided runs share one Layout.
     std::vector<Piece> pieces;
     std::shared_ptr<const BlockMemory::Runs> runs;
   };
@@ -44,8 +50,8 @@ class Packing {
 
   std::span<const BlockMemory> blocks_;
   std::vector<BlockMemory> on_host_;
-  std::vector<uint8_t*> starts_;          // of each block on the host
-  std::vector<const Layout*> layout_of_;  // null: it has no other order
+  std::vector<uint8_t*> starts_;  // starts_[i] is where block i starts in the staging buffer.
+  std::vector<const Layout*> layout_of_;  // layout_of_[i] is null if block i is contiguous.
   std::deque<Layout> layouts_;
 };
 

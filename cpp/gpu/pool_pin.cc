@@ -15,25 +15,30 @@
 namespace kvstore {
 namespace {
 
-// The engine's launches may wait while the driver pins. So a chunk takes only milliseconds, and
-// beside a busy engine the pause after it is several times as long.
+// Pinning can block the engine's kernel launches, so a chunk is small enough to take only
+// milliseconds. While the engine is busy, each chunk is followed by a pause several times as long.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
-constexpr int kPausesForCallsMax = 20;  // Under steady load the pool must still get pinned.
-constexpr size_t kGpuSpareBytes = size_t{256} << 20;  // Whatever the budget, this stays free.
-// A chunk needs 64 KiB of page tables, and a GPU's memory is handed out in pieces of 2 MiB. What goes
-// beyond two of those during a pin is taken for an allocation of the engine.
+// Pinning yields to running transfers at most this many times in a row, so that it cannot starve.
+constexpr int kPausesForCallsMax = 20;
+// Pinning pauses while the GPU has less free memory than this, regardless of the budget.
+constexpr size_t kGpuSpareBytes = size_t{256} << 20;
+// Pinning a chunk is charged at most this much GPU memory. A chunk needs 64 KiB of page tables, and
+// the driver allocates in 2 MiB units, so a larger drop in free memory is attributed to the engine.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
-// A step that takes longer has launched its kernels, and waits for the GPU.
+// The engine counts as idle this long after a step began. Even a longer step has launched its
+// kernels by then, and only waits for the GPU.
 constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
 constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
-std::atomic<int> pools_unpinning{0};  // They are about to give their budget back.
+// `pools_unpinning` counts the pools that are being unpinned, and will soon return their share of
+// the pin budget.
+std::atomic<int> pools_unpinning{0};
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
 
@@ -41,7 +46,7 @@ std::string ms_between(Nanos from, Nanos to) {
   return std::to_string((to - from) / kMillisecond) + " ms";
 }
 
-// The pause that follows a call of the driver.
+// Returns how long to pause after a pin or unpin call that started at `began`.
 std::chrono::nanoseconds pause_after(Nanos began) {
   const Nanos now = monotonic_now();
   const std::chrono::nanoseconds pause(now < engine_busy_until.load() ? kPausePerPin * (now - began)
@@ -56,7 +61,7 @@ void note_engine_work() { engine_busy_until.store(monotonic_now() + kEngineIdleA
 const PinTotals& pin_totals() { return all_pins; }
 
 struct PoolPin::Worker {
-  // Returns false once the worker is to end.
+  // Sleeps for `time`, and returns false if the worker has been asked to stop.
   bool pause(std::chrono::nanoseconds time) {
     std::unique_lock lock(mutex);
     return !wake.wait_for(lock, time, [this] { return stopping; });
@@ -79,7 +84,8 @@ struct PoolPin::Worker {
            driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error);
   }
 
-  // The engine may free memory, and another pool may be unpinned, so a shortage is not final.
+  // Returns whether the GPU has memory for pinning another chunk. A shortage may be temporary,
+  // because the engine may free memory or another pool may be unpinned.
   bool has_room(std::string* error) {
     const uint64_t budget = device.paths().pin_budget_bytes;
     if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {
@@ -103,10 +109,10 @@ struct PoolPin::Worker {
     uint64_t cost_bytes;
   };
   std::vector<Chunk> pins{};
-  size_t spare = 0;  // of the GPU's memory, when it was last measured
+  size_t spare = 0;  // `spare` is the GPU's free memory in bytes, as last measured.
   bool pinning = false;
   std::mutex mutex{};
-  // Guarded by mutex.
+  // The mutex guards `stopping` and `why_stopped`.
   bool stopping = false;
   std::string why_stopped{};
   std::condition_variable wake{};
@@ -180,7 +186,7 @@ void PoolPin::run(Worker& worker) {
   const uint64_t end = std::min<uint64_t>(worker.pool.size(), limit);
   bool warned = false, logged = false;
   const Nanos first = monotonic_now();
-  Nanos last = first;  // when a chunk was pinned
+  Nanos last = first;  // `last` is the time of the latest attempt to pin a chunk.
   const auto log_event = [&](const std::string& state) {
     add_notice("info", "pinning has " + state + ": " + in_mib(bytes()) + " of the pool's " +
                            in_mib(worker.pool.size()) + " MiB took " + ms_between(first, last));

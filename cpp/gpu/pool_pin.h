@@ -1,7 +1,9 @@
-// Pins a pool for CUDA from its front, chunk by chunk on a thread of its own, as the node backs it
-// with memory. Chunks end on frame borders.
-// Threads: any.
-// Owns: the pins. It must end before the memory is unmapped, and after the last copy.
+// PoolPin page-locks a pool for CUDA on a background thread. It pins one chunk at a time from the
+// start of the pool, as the node backs the pool with memory. Chunks end on 2 MiB frame boundaries.
+//
+// Threads: the class is thread-safe.
+// Ownership: the object owns the pins. Stop or destroy it after the last GPU copy, and before the
+// pool is unmapped.
 #pragma once
 
 #include <atomic>
@@ -16,14 +18,15 @@
 
 namespace kvstore {
 
-// The engine has begun a step, or a transfer. Its launches may wait while the driver pins or
-// unpins, so for a second after this both pause between their chunks.
+// Records that the engine has started a step or a transfer. Pinning and unpinning can block its
+// kernel launches, so for the next second both pause between chunks.
 void note_engine_work();
 
-struct PinTotals {  // of all pools that this process's GPUs use
+struct PinTotals {  // The totals cover all pools that this process's GPUs use.
   std::atomic<uint64_t> pool_bytes{0}, pinned_bytes{0};
-  std::atomic<uint64_t> gpu_bytes{0};  // what the pins have cost, as measured
-  std::atomic<int> num_pinning{0};     // pools whose pinning has neither stopped nor caught up
+  // `gpu_bytes` is the measured GPU memory that pinning has used.
+  std::atomic<uint64_t> gpu_bytes{0};
+  std::atomic<int> num_pinning{0};  // `num_pinning` counts the pools that are still being pinned.
 };
 const PinTotals& pin_totals();
 
@@ -34,14 +37,14 @@ class PoolPin {
   PoolPin(const PoolPin&) = delete;
   PoolPin& operator=(const PoolPin&) = delete;
 
-  // Only the first call does something. `backed` returns how many bytes have memory so far.
-  // REQUIRES: the device is prepared.
+  // Starts pinning; later calls do nothing. `backed` returns how many bytes of the pool are
+  // populated so far. REQUIRES: device.prepare() has succeeded.
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
-  void stop();  // It unpins everything, and waits for that.
+  void stop();  // Unpins the whole pool, and returns when that is done.
 
   bool started() const;
-  uint64_t bytes() const { return bytes_.load(); }  // from the front
-  std::string describe() const;                     // empty before start()
+  uint64_t bytes() const { return bytes_.load(); }  // Returns how many bytes are pinned.
+  std::string describe() const;  // Returns a status text for the user, or "" before start().
 
  private:
   struct Worker;
@@ -50,7 +53,7 @@ class PoolPin {
 
   std::atomic<uint64_t> bytes_{0};
   mutable std::mutex mutex_;
-  std::unique_ptr<Worker> worker_;  // guarded by mutex_
+  std::unique_ptr<Worker> worker_;  // mutex_ guards this pointer.
 };
 
 }  // namespace kvstore

@@ -12,8 +12,8 @@
 namespace kvstore {
 namespace {
 
-// The blocks stand in the middle, so that a kernel with wrong addresses shows as a difference and
-// not as a fault, which would end the engine's context too.
+// The test blocks are placed in the middle of the buffer. A kernel with wrong addresses then causes
+// a mismatch instead of a GPU fault, which would also destroy the engine's CUDA context.
 constexpr uint64_t kTestBytes = uint64_t{1} << 20;
 constexpr uint64_t kTestMargin = kTestBytes / 4;
 
@@ -29,7 +29,8 @@ Bytes pattern(uint64_t seed) {
   return bytes;
 }
 
-// Two layers of (K | V, head, kernel block, token), woven into each other as vLLM's are.
+// Returns a test layout with two layers of shape (K or V, head, kernel block, token), interleaved
+// as in vLLM's KV cache.
 std::shared_ptr<const BlockMemory::Runs> woven_runs(int64_t piece) {
   const std::array<int64_t, 5> shape{2, 3, 2, 7, piece};
   const std::array<int64_t, 5> strides{piece, 2 * piece, 43 * piece, 6 * piece, 1};
@@ -64,7 +65,7 @@ class Tester {
            (!paths.direct() || by_launch(host_.data(), 640));
   }
 
-  // Returns why the last test has failed, once none of its work is on its way.
+  // Waits for the failed test's copies to finish, and returns its error message.
   std::string failure() {
     std::string why = "the self-test failed: " + error;
     if (stream_ != nullptr && !stream_->wait(&error)) why += "; " + error;
@@ -78,7 +79,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // The first has more tiles than the kernel has warps; the others have shorter words.
+    // The 640-byte pieces give the kernel more tiles than it has warps. The other sizes exercise
+    // accesses of 8, 4, 2 and 1 bytes.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }
@@ -117,8 +119,8 @@ class Tester {
            (std::memcmp(staging_, bytes.data(), kTestBytes) == 0 || differs(what));
   }
 
-  // Each direction is compared with the CPU's own reordering, so that two faults cannot cancel out.
-  // The blocks' origins count from the start of the test's memory.
+  // Copies the blocks to the GPU and back. Each direction is compared with a CPU reference, so that
+  // two errors cannot cancel out. Block origins are offsets into the test buffer.
   bool round_trip(uint8_t* flat, const std::vector<BlockMemory>& blocks, FlatStride stride,
                   bool by_kernel, const std::string& what) {
     Bytes on_gpu = theirs_, back(kTestBytes);
@@ -157,9 +159,10 @@ class Tester {
   PrivateSlab host_;
   std::unique_ptr<HostPin> pin_;
   std::unique_ptr<DeviceMemory> memory_;
-  std::unique_ptr<DeviceStream> stream_;  // It ends first, and waits for its copies.
+  // The stream is declared after the memory, so that it finishes its copies before that is freed.
+  std::unique_ptr<DeviceStream> stream_;
   uint8_t* staging_ = nullptr;
-  uint8_t* flat_ = nullptr;  // The driver has allocated it, so it needs no registration.
+  uint8_t* flat_ = nullptr;  // The driver allocated this buffer, so it needs no registration.
 };
 
 }  // namespace
@@ -168,7 +171,7 @@ SelfTest run_self_test(const Device& device, GpuPaths* paths) {
   const Device::Current current(device);
   const auto tester = std::make_shared<Tester>(device);
   GpuPaths& tried = tester->paths = *paths;
-  if (!tester->allocate()) {  // Staging needs no GPU memory.
+  if (!tester->allocate()) {  // A full GPU can still use staged copies, which need no GPU memory.
     paths->why_staged = tester->failure();
     return {"", tester};
   }

@@ -1,5 +1,6 @@
-// Sends a pattern through each of a device's paths and back, before any block takes them: plain
-// copies, batched copies, the kernel with each of its word sizes, and registered memory.
+// The self-test copies a pattern to a GPU and back before any real block is transferred. It checks
+// plain copies, batched copies, the gather/scatter kernel at each access size, and registered host
+// memory.
 #pragma once
 
 #include <memory>
@@ -10,12 +11,12 @@
 namespace kvstore {
 
 struct SelfTest {
-  std::string fatal;             // why not even plain copies work; else empty
-  std::shared_ptr<void> memory;  // what the test has allocated
+  std::string fatal;             // This error message is set only if even plain copies fail.
+  std::shared_ptr<void> memory;  // This pointer keeps the test's allocations alive.
 };
 
-// Switches on in `paths` each ability that passes, and notes there why another has not. With a
-// `why_staged` in it, only plain copies are tried.
+// Enables in `paths` each copy method that passes the test, and records why the others failed. If
+// `paths->why_staged` is already set, only plain copies are tested.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore
