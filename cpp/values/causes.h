@@ -1,5 +1,6 @@
-// Why a block is not held, and the names under which departed blocks are remembered.
-// Threads: pure functions, any thread.
+// This file defines the causes of cache misses, and the 64-bit fingerprints ("names") by which
+// eviction records identify blocks.
+// Threads: the functions are pure, so any thread may call them.
 #pragma once
 
 #include <bit>
@@ -9,7 +10,8 @@
 
 namespace kvstore {
 
-// Its numbers are those of messages. docs/misses.md explains each.
+// Cause says why a block is not in the store (see docs/misses.md). The numeric values are part of
+// the wire protocol.
 enum class Cause : uint8_t {
   kNotStored,
   kEvictedDram,
@@ -28,7 +30,8 @@ inline constexpr std::array<std::string_view, 11> kCauseNames = {
     "removed",    "cleared",      "corrupt",     "node_away",   "older_node"};
 inline constexpr uint8_t kNumCauses = kCauseNames.size();
 
-// Why a client could not read a block that was found. These numbers are those of messages too.
+// Unread says why a client could not read a block that it had found. The numeric values are part of
+// the wire protocol.
 enum class Unread : uint8_t {
   kUnreachable,
   kTimedOut,
@@ -47,15 +50,17 @@ struct EvictionRecord {
   void fields(auto& c) { c(name)(cause, kNumCauses); }
 };
 
-// Sets a namespace's names apart. Zero stands for a namespace that is not known.
+// Returns a namespace's seed for block fingerprints. The seed is never 0, which is reserved for an
+// unknown namespace.
 inline uint64_t seed_of(std::string_view digest) {
   uint64_t seed = 0xCBF29CE484222325ULL;
   for (const char c : digest) seed = (seed ^ static_cast<uint8_t>(c)) * 0x100000001B3ULL;
   return seed | 1;
 }
 
-// A sample of one in 2^shift keys has those whose lot begins with `shift` zero bits. It is the same
-// in every process and for every rank, and cheap enough for each key of a match.
+// Returns the hash that is used to sample keys: a 1-in-2^shift sample takes the keys whose hash
+// starts with `shift` zero bits. The hash is the same in every process and for every rank, and is
+// cheap enough to compute for each key of a prefix match.
 inline uint64_t lot_of(const BlockKey& key) {
   const auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
   const uint64_t folded = words[0] ^ std::rotl(words[1], 17) ^ std::rotl(words[2], 41) ^
@@ -71,11 +76,12 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// The departures of one in 2^kLongShift keys are remembered for longer. Their names have this bit.
+// Eviction records are kept longer for a sample of one in 2^kLongShift keys. The fingerprints of
+// those keys have kLongBit set.
 inline constexpr unsigned kLongShift = 5;
 inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
 
-// All ranks' shards of a block have one name.
+// Returns a block's 64-bit fingerprint, which is the same for the shards of all ranks.
 inline uint64_t block_name(BlockKey key, uint64_t seed) {
   if (rank_of(key) < world_size_of(key)) key.bytes[kChainBytes] = key.bytes[kChainBytes + 1] = 0;
   const uint64_t mixed = hash_key(key, seed) * 0xBF58476D1CE4E5B9ULL;

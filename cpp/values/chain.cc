@@ -12,13 +12,15 @@ namespace {
 
 static_assert(std::endian::native == std::endian::little, "integers are hashed as they lie");
 
-// Tags keep messages of different kinds apart. With this length a block of 16 tokens and no extra
-// keys is a message of 112 bytes: two compressions of SHA-256, the fewest possible (at most 119).
+// The tags keep different kinds of keys from colliding. With a 16-byte tag, a 16-token block
+// without extra keys hashes 112 bytes. That fits into two SHA-256 compressions (up to 119 bytes),
+// the fewest possible.
 constexpr std::string_view kBlockTag = "kvstore.block.v1";
 constexpr std::string_view kIdTag = "kvstore.ident.v1";
 constexpr std::string_view kTextTag = "kvstore.text.v1";
 static_assert(kBlockTag.size() + kChainBytes + sizeof(uint32_t) * 17 <= 119);
-static_assert(kIdTag.size() + kChainBytes + sizeof(uint64_t) <= 55);  // one compression
+// Hashing an id must take only one SHA-256 compression, which holds up to 55 bytes.
+static_assert(kIdTag.size() + kChainBytes + sizeof(uint64_t) <= 55);
 
 uint8_t* append(uint8_t* to, const void* data, size_t bytes) {
   if (bytes > 0) std::memcpy(to, data, bytes);

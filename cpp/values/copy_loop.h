@@ -1,5 +1,6 @@
-// Which loop copies blocks on this CPU. All give the same bytes and checksums on any machine.
-// Threads: any. The choice is made once.
+// This file selects the fastest block copy loop for the CPU. All loops produce the same bytes and
+// checksums.
+// Threads: any thread may call these functions. The choice is made once per process.
 #pragma once
 
 #include <cstdint>
@@ -7,23 +8,26 @@
 namespace kvstore {
 
 enum class CopyLoop : uint8_t {
-  // Non-temporal stores and prefetches. They are 1.25 to 1.4 times as fast on AMD Zen 3.
+  // This loop uses non-temporal stores and prefetches. On AMD Zen 3 it is 1.25 to 1.4 times as fast
+  // as ordinary stores.
   kStreaming,
-  // Ordinary stores, and prefetches into L2. They are 2.2 times as fast on Intel Skylake.
+  // This loop uses ordinary stores, and prefetches into L2. On Intel Skylake it is 2.2 times as
+  // fast as kStreaming.
   kCached,
-  // One stream of whole lines, stored past the cache and folded by carry-less multiplication. It is
-  // twice as fast as kCached on an Intel Xeon with AMX.
+  // This loop copies whole cache lines sequentially with non-temporal stores, and computes the CRC
+  // by carry-less multiplication. On an Intel Xeon with AMX it is twice as fast as kCached.
   kAvx512,
 };
 
-// Returns the loop that KVSTORE_COPY_LOOP names ("streaming", "cached" or "avx512"); without that
-// variable, streaming on AMD, avx512 on Intel from Sapphire Rapids on, and else cached.
+// Returns the loop that KVSTORE_COPY_LOOP selects: "streaming", "cached" or "avx512". The default
+// is streaming on AMD, avx512 on Intel Sapphire Rapids and later, and cached elsewhere.
 CopyLoop copy_loop();
-// Returns the loop's name, or null if the variable names none that this CPU can run.
+// Returns the selected loop's name, or null if KVSTORE_COPY_LOOP is invalid for this CPU.
 const char* copy_loop_name();
 
-// Whether the kernel is slow to copy from the start of a page to `target`. It uses `rep movsb`, which
-// crawls on AMD's CPUs with FSRM if the target lies 1 to 31 bytes into its page, as malloc's do.
+// Returns whether Linux is slow to copy page-aligned data to `target`. Linux uses `rep movsb`,
+// which is very slow on AMD CPUs with FSRM if the target starts 1 to 31 bytes into a page, as large
+// malloc() results do.
 bool kernel_copies_slowly_to(uintptr_t target);
 
 }  // namespace kvstore

@@ -21,7 +21,7 @@ namespace {
 static_assert(std::endian::native == std::endian::little, "words are read as they lie in memory");
 
 // ---- arithmetic modulo the polynomial, at compile time -----------------------------------------
-// Reflected: bit 31 is x^0.
+// Polynomials are stored bit-reflected, so bit 31 is the coefficient of x^0.
 
 constexpr uint32_t kPolynomial = 0x82F63B78u;
 
@@ -42,14 +42,15 @@ constexpr uint32_t power_of_x(unsigned exponent) {
   return power;
 }
 
-// x^(8 * 2^i), which moves a checksum past 2^i bytes.
+// Entry i is x^(8 * 2^i). Multiplying a checksum by it advances the checksum past 2^i bytes.
 constexpr auto kPastBytes = [] {
   std::array<uint32_t, 64> powers{power_of_x(8)};
   for (size_t i = 1; i < powers.size(); ++i) powers[i] = multiply(powers[i - 1], powers[i - 1]);
   return powers;
 }();
 
-// Moves checksums past a number of bytes: crc(AB) = Shift(|B|)(crc(A)) ^ crc(B).
+// Shift advances a checksum past a fixed number of bytes, so that checksums can be concatenated:
+// crc(AB) = Shift(length of B)(crc(A)) ^ crc(B).
 class Shift {
  public:
   explicit Shift(uint64_t bytes) {
@@ -96,8 +97,9 @@ uint64_t load8(const uint8_t* from) {
   return word;
 }
 
-// Copy for machines without a fused path: what is checksummed is the target, while it is still in
-// the cache, so that the sum covers the bytes stored even if the source changes meanwhile.
+// Copies and checksums on CPUs without a fused loop. Each piece is checksummed in the target while
+// it is still in cache, so the result matches the stored bytes even if the source changes
+// meanwhile.
 template <uint32_t (*crc32c_path_fn)(uint32_t, const void*, size_t)>
 uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t bytes) {
   constexpr size_t kPieceBytes = 8192;
@@ -122,20 +124,22 @@ Three three_in_turn(const ThreePieces& pieces, size_t bytes) {
 }
 
 // ---- CRC instructions: three lanes -------------------------------------------------------------
-// The instruction takes 8 bytes a cycle but answers after three, so three stretches ("lanes") of a
-// piece are summed at once and joined: crc(ABC) = crc(A) * x^|BC| + crc(B) * x^|C| + crc(C).
+// The CRC instruction has a latency of three cycles, but can start every cycle. The input is
+// therefore split into three ranges ("lanes") that are checksummed together and then combined:
+// crc(ABC) = crc(A) * x^|BC| + crc(B) * x^|C| + crc(C).
 
 #if defined(__x86_64__) || defined(__aarch64__)
 
 constexpr size_t kLineBytes = 64;
 
-// A lane is as long as the piece allows, so that a part of 2-16 KiB is joined once and leaves a
-// tail of less than three lines. Up to 21 KiB: with lanes of 5-16 KiB, streaming copies of 1 MiB
-// ran 5-20% slower (more and shorter streams for the memory); 32 KiB are whole pages (lane_lines).
+// Each of the three parallel CRC lanes covers up to 341 cache lines (21 KiB), so an input of 2-16
+// KiB needs only one combining step. With lanes of 5-16 KiB, streaming copies of 1 MiB ran 5-20%
+// slower. Lanes of 32 KiB would suffer from 4K aliasing (see lane_lines()).
 constexpr size_t kLaneLinesMax = 341;
 static_assert(kLaneLinesMax % 64 > 8 && kLaneLinesMax % 64 < 56);
 
-// Multiplying carry-less and reducing by the CRC instruction adds a factor x^33: taken off here.
+// Entry i advances a checksum past i cache lines. Each exponent is lowered by 33, because a
+// carry-less multiplication followed by the CRC instruction adds a factor of x^33.
 constexpr auto kShifts = [] {
   std::array<uint32_t, 2 * kLaneLinesMax + 1> shifts{};
   const uint32_t line = power_of_x(8 * kLineBytes);
@@ -182,7 +186,7 @@ KVSTORE_CRC_TARGET inline uint64_t shift_lines(uint64_t crc, size_t lines) {
 
 #endif
 
-// So far ahead memory is asked for, to be in the cache when it is its turn.
+// The checksum loops prefetch this many bytes ahead.
 constexpr size_t kReadAheadBytes = 2048;
 
 KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t bytes) {
@@ -212,7 +216,8 @@ KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t 
   return ~static_cast<uint32_t>(sum);
 }
 
-// Each piece is a lane, so nothing is joined. The same place of the next three is asked for.
+// Checksums three separate pieces in an interleaved loop. For short pieces, it prefetches the same
+// offset in the next three pieces.
 KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
   const auto [a, b, c] = pieces;
   uint64_t first = UINT32_MAX, second = UINT32_MAX, third = UINT32_MAX;
@@ -239,18 +244,19 @@ KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
 
 #if defined(__x86_64__)
 
-// From here on the streaming loop writes past the cache. Measured on Zen 3 over 1 GiB against plain
-// stores: 2 KiB 1.05x, 4 KiB 1.25x, 64 KiB 1.4x; with a warm source 1.6x from 2 KiB on. Only where
-// source and target are both warm do ordinary stores win (4 KiB 1.7x, 64 KiB 1.1x), and a pool of
-// blocks is larger than a cache.
+// Copies of at least this size use non-temporal stores. Over 1 GiB on Zen 3, they beat ordinary
+// stores by 1.05x at 2 KiB, 1.25x at 4 KiB and 1.4x at 64 KiB, and by 1.6x with a cached source.
+// Ordinary stores win only if the target is cached too (1.7x at 4 KiB, 1.1x at 64 KiB), which is
+// rare because the pool is much larger than the cache.
 constexpr size_t kStreamBytesMin = 2048;
 
-// Bytes ahead of each lane that are asked for. 256-1024 measured alike; none cost 10-25% at random
-// places in 4 KiB pages.
+// The copy loop prefetches this many bytes ahead. Distances of 256 to 1024 performed alike. Without
+// prefetching, copies at random addresses in 4 KiB pages were 10-25% slower.
 constexpr size_t kPrefetchBytes = 512;
 
-// Lanes up to this are at their end too soon for that: there the same place of the piece behind is
-// asked for, which is mostly copied next. Pieces of 4 and 16 KiB in a row ran 1.5 times as fast.
+// A CRC lane of up to this size is too short to prefetch within. The loop prefetches the following
+// piece instead, which is usually copied next. That made consecutive copies of 4 and 16 KiB 1.5
+// times as fast.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
@@ -262,7 +268,7 @@ KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
   return _mm_crc32_u64(crc, static_cast<uint64_t>(_mm_extract_epi64(high, 1)));
 }
 
-// REQUIRES: `to` on a line if `streaming`.
+// REQUIRES: `to` is 32-byte aligned if `streaming` is set.
 template <bool streaming>
 KVSTORE_COPY_TARGET inline void store32(uint8_t* to, __m256i words) {
   if constexpr (streaming) {
@@ -276,20 +282,19 @@ KVSTORE_COPY_TARGET inline __m256i load32(const uint8_t* from) {
   return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
 }
 
-// Lanes must not stand whole pages apart: where source and target differ by a few bytes modulo
-// 4096, a load would look to the processor like the store just before it in each lane, and wait for
-// it. With a target 16 bytes off (every large numpy array) lanes of 32 KiB ran at a tenth of the
-// speed.
+// Returns the length of each of the three CRC lanes, in cache lines. Lengths near a multiple of 4
+// KiB are avoided, because 4K aliasing makes loads wait for unrelated stores. With a target
+// misaligned by 16 bytes, as in every large numpy array, lanes of 32 KiB ran ten times slower.
 inline size_t lane_lines(size_t bytes) {
   const size_t lines = std::min(bytes / (3 * kLineBytes), kLaneLinesMax);
   const size_t phase = lines % 64;
   return lines > 32 && (phase < 8 || phase > 56) ? lines - 16 : lines;
 }
 
-// Every source byte is loaded once: the sum covers exactly the bytes that are stored, whatever
-// another thread does to the source. Taking the words out of the vector register also measured
-// faster than loading them again (1 MiB, streaming: 1.3x the best of that, which falls to a tenth
-// where lanes are a multiple of 4 KiB apart).
+// Each source byte is loaded only once, so the checksum matches the stored bytes even if another
+// thread modifies the source. Extracting words from the vector register is also faster than
+// reloading them: by 1.3x for streaming copies of 1 MiB, and reloading is ten times slower still
+// under 4K aliasing.
 template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
@@ -318,7 +323,7 @@ KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t
   return shift_lines(sum, 2 * lines) ^ shift_lines(second, lines) ^ third;
 }
 
-// Fewer than three lines: the ends of a piece, and tiny pieces.
+// Copies and checksums less than three cache lines: a tiny input, or either end of a larger one.
 KVSTORE_COPY_TARGET uint64_t copy_end(uint64_t sum, uint8_t* to, const uint8_t* from,
                                       size_t bytes) {
   for (; bytes >= 8; to += 8, from += 8, bytes -= 8) {
@@ -349,7 +354,9 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
     sum = copy_lanes<streaming, locality>(sum, to, from, lines);
     to += step, from += step, bytes -= step;
   }
-  if constexpr (streaming) {  // an ordinary store would fetch the line it ends in
+  if constexpr (streaming) {
+    // The remaining whole lines are streamed too, because an ordinary store would first fetch its
+    // line.
     for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
       const __m256i first = load32(from);
       const __m256i second = load32(from + 32);
@@ -359,12 +366,13 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
     }
   }
   sum = copy_end(sum, to, from, bytes);
-  // Streaming stores are not ordered with the ordinary one that later publishes the block.
+  // Non-temporal stores need a fence, or the later store that publishes the block could overtake
+  // them.
   if constexpr (streaming) _mm_sfence();
   return ~static_cast<uint32_t>(sum);
 }
 
-// These are the localities of __builtin_prefetch.
+// The two constants are values for the locality argument of __builtin_prefetch.
 constexpr int kPrefetchNta = 0;
 constexpr int kPrefetchT1 = 2;
 
@@ -381,8 +389,9 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// Multiplies each 128 bits of a line by x^(512 * lines), which moves them that many lines on without
-// changing the checksum. A product carries a factor x^33 (kShifts).
+// Multiplies each 128-bit part of a cache line by x^(512 * lines), so that it can be XORed into the
+// data `lines` lines later without changing the checksum. The exponents are lowered by 33 for the
+// same reason as in kShifts.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
   constexpr int64_t kEarly = power_of_x(512 * lines + 64 - 33),
@@ -399,9 +408,9 @@ KVSTORE_FOLD_TARGET inline __m512i take_line(uint8_t* to, const uint8_t* from, s
   return line;
 }
 
-// Folds all lines onto the last one, which then has their checksum. Four lines are under way at
-// once, to hide the multiplication's latency: from the cache that is 2.8 times as fast as the CRC
-// instruction. REQUIRES: `bytes` are whole lines, at least four; `to` is on a line if it `copies`.
+// Computes the checksum by folding all cache lines into the last one. Four accumulators hide the
+// multiplication's latency, which for cached data is 2.8 times as fast as the CRC instruction.
+// REQUIRES: `bytes` is a multiple of 64 and at least 256. With `copies`, `to` is 64-byte aligned.
 template <bool copies>
 KVSTORE_FOLD_TARGET uint64_t fold_lines(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t bytes) {
@@ -442,7 +451,7 @@ uint32_t copy_crc32c_avx512(uint32_t crc, void* target, const void* source, size
 
 #endif
 
-// ---- choice ------------------------------------------------------------------------------------
+// ---- choosing an implementation -----------------------------------------------------------------
 
 struct CrcPath {
   const char* name;

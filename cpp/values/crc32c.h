@@ -1,5 +1,6 @@
-// CRC32C (Castagnoli, reflected polynomial 0x82F63B78), and copy with checksum as one primitive.
-// Threads: pure functions, any thread. Instructions are chosen once, at run time.
+// The functions in this file compute CRC32C (Castagnoli, reflected polynomial 0x82F63B78),
+// optionally fused with a copy. The implementation is chosen once, at run time, for the CPU.
+// Threads: any thread may call the functions.
 #pragma once
 
 #include <array>
@@ -9,26 +10,28 @@
 
 namespace kvstore {
 
-// Continues `crc` (0 to start) over `bytes` bytes. crc32c(crc32c(0, a), b) == crc32c(0, a then b).
+// Extends `crc` over the data; pass 0 to start. crc32c(crc32c(0, a), b) is the checksum of a
+// followed by b.
 uint32_t crc32c(uint32_t crc, const void* data, size_t bytes);
 
-// Returns the checksums of three pieces of equal length. From memory, neighbouring pieces of a few
-// KiB are read 1.5 times as fast this way as one after the other.
+// Returns the checksums of three pieces of equal length. For adjacent pieces of a few KiB that are
+// not in cache, this is 1.5 times as fast as three separate calls.
 std::array<uint32_t, 3> crc32c_of_three(const std::array<const uint8_t*, 3>& pieces, size_t bytes);
 
-// Returns the checksum of `bytes` bytes from those of their parts, of which the last may be shorter.
-// REQUIRES: there are as many checksums as parts.
+// Combines the checksums of consecutive parts into the checksum of all `bytes`. Each part is
+// `part_bytes` long, but the last may be shorter. REQUIRES: there is one checksum per part.
 uint32_t crc32c_of_parts(std::span<const uint32_t> parts, uint64_t part_bytes, uint64_t bytes);
 
-// Copies and continues `crc` over the same bytes in one pass. copy_loop() says whether large copies
-// use streaming stores; those are fenced before it returns.
-// REQUIRES: the ranges do not overlap. Any alignment.
+// Copies the bytes and extends `crc` over them in one pass, at any alignment. Depending on
+// copy_loop(), large copies use non-temporal stores, which are fenced before the call returns.
+// REQUIRES: the ranges do not overlap.
 uint32_t copy_crc32c(uint32_t crc, void* target, const void* source, size_t bytes);
 
-// "sse4.2", "armv8" or "portable": which path was chosen.
+// Returns the name of the selected implementation: "sse4.2", "armv8" or "portable".
 const char* crc32c_path();
 
-// The portable path, whatever the machine has: tests compare the others with it.
+// The portable implementations are exposed so that tests can compare the accelerated ones with
+// them.
 uint32_t crc32c_portable(uint32_t crc, const void* data, size_t bytes);
 uint32_t copy_crc32c_portable(uint32_t crc, void* target, const void* source, size_t bytes);
 

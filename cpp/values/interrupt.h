@@ -1,6 +1,7 @@
-// Ctrl-C, as those see it who wait below the bindings: they look here a few times a second.
+// Interrupt lets blocking C++ code notice Ctrl-C in the Python caller. Waiting loops poll it a few
+// times a second.
 //
-// Threads: only the thread whose call it is can find out; those that help it see what it found.
+// Threads: only the thread that made the call can check for signals. Worker threads see its result.
 #pragma once
 
 #include <atomic>
@@ -10,12 +11,15 @@ namespace kvstore {
 
 class Interrupt {
  public:
-  // Of the call this thread is in; null: nobody interrupts it.
+  // `mine` belongs to the call that this thread is running, and is null if that is not
+  // interruptible.
   static inline thread_local Interrupt* mine = nullptr;
 
-  // REQUIRES: no lock is held: a signal's handler may call whatever it likes.
+  // Returns whether this thread's call has been interrupted.
+  // REQUIRES: no lock is held, because a Python signal handler may run arbitrary code.
   static bool look() { return mine != nullptr && mine->seen(); }
-  // Runs a wait inside a call that is usually short, so that the caller can release its GIL.
+  // Runs `wait`, and lets the bindings release the GIL meanwhile. Use it for blocking inside a call
+  // that is normally short enough to keep the GIL.
   static void block(const std::function<void()>& wait) {
     mine == nullptr ? wait() : mine->run_blocking(wait);
   }

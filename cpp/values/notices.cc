@@ -9,15 +9,16 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kNoticesMax = 64;  // Nobody may ever take them.
+constexpr size_t kNoticesMax = 64;  // The queue is bounded in case the program never drains it.
 
 struct Notices {
   std::mutex mutex;
-  std::vector<Notice> waiting;  // guarded by mutex
+  std::vector<Notice> waiting;  // The mutex guards this list.
   std::atomic<bool> any{false};
 };
 
-// It is never destroyed, since threads may use it until the end. A forked child begins anew.
+// The queue is leaked on purpose, because other threads may still use it during exit. A forked
+// child starts with an empty queue.
 Notices& notices() {
   static Notices* one = [] {
     pthread_atfork(nullptr, nullptr, [] { new (&notices()) Notices(); });

@@ -1,5 +1,6 @@
-// What the user should hear of although no call fails. Python passes it on to the log.
-// Threads: any.
+// Notices are messages for the user about events that fail no call. The C++ core queues them, and
+// the Python side writes them to the log.
+// Threads: any thread may call these functions.
 #pragma once
 
 #include <string>
@@ -8,7 +9,7 @@
 namespace kvstore {
 
 struct Notice {
-  std::string level;  // "info", "warning" or "error"
+  std::string level;  // The level is "info", "warning" or "error".
   std::string text;
 };
 

@@ -1,9 +1,10 @@
-// Which node a new chain goes to. All nodes should evict at about the same age, as one LRU would,
-// so a host keeps its puts only while its node evicts nearly as late as any other.
+// The functions in this file choose the node for a new chain of blocks. The goal is that all nodes
+// evict at about the same age, like a single LRU cache. A put therefore stays on its own host only
+// while the local node keeps blocks nearly as long as any other node.
 //
-// Among equals, rendezvous hashing decides: each node draws a number for the key, the highest has
-// it, and the chance to be the highest is the node's share of the weights.
-// Threads: pure functions, any thread.
+// Weighted rendezvous hashing decides among equally good nodes: each node gets a score for the key,
+// and its chance of having the highest score is proportional to its weight.
+// Threads: the functions have no state, so any thread may call them.
 #pragma once
 
 #include <algorithm>
@@ -24,10 +25,11 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// A node keeps its host's puts while its eviction age is at least this share of every other's.
+// Puts stay on the local node while the age at which it evicts blocks is at least this fraction of
+// the highest such age in the cluster.
 inline constexpr double kAgeShare = 0.8;
 
-// The name of a host in placement and on the wire (FNV-1a). It is never zero.
+// Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
 inline uint64_t host_id(std::string_view name) {
   uint64_t hashed = 0xCBF29CE484222325ULL;
   for (const char c : name) hashed = (hashed ^ static_cast<uint8_t>(c)) * 0x100000001B3ULL;
@@ -51,11 +53,12 @@ struct Candidate {
   uint64_t epoch = 0;
   uint64_t capacity_bytes = 0;
   uint64_t host = 0;
-  bool suspect = false;  // or draining
+  bool suspect = false;  // The node has stopped reporting, or is draining.
   NodeLoad load{};
-  bool slow = false;  // as the caller has seen it
+  bool slow = false;  // The caller has observed that the node is slow.
 
-  // It is unbounded while the node has free space; next come nodes with blocks beyond a quota.
+  // Returns the node's eviction age for ranking, where higher is better. Nodes with free space rank
+  // highest, followed by nodes that can evict over-quota blocks.
   double age() const {
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
@@ -64,11 +67,12 @@ struct Candidate {
   }
 };
 
-// Nodes with free space get at most this many times their share of the puts, by capacity. One NIC
-// could not take those of a whole cluster.
+// Nodes with free space receive at most this multiple of their fair share of puts, by capacity.
+// Otherwise a new, empty node would attract the whole cluster's puts and overload its NIC.
 inline constexpr double kFreeShareFactor = 2;
 
-// For the keys beyond that share, it makes such nodes the last choice. A host's only node is exempt.
+// Enforces kFreeShareFactor: for the excess fraction of keys, nodes with free space become the last
+// choice. A node is exempt if it is the only one on the caller's host.
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -86,8 +90,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// A node that would evict a block that the adaptive policy wants counts as evicting at once, while
-// another has spare room for the whole put, or else for more of it.
+// Steers a put away from nodes that would have to evict blocks that the adaptive policy retains.
+// Such a node gets an eviction age of 0 if another node has more spare room for the put.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -100,7 +104,8 @@ inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   }
 }
 
-// The groups of nodes for one put, the best first, and each node's weight within its group.
+// PlacementRule ranks the nodes for one put. Nodes with a lower group() are preferred, and weight()
+// sets a node's chance within its group.
 class PlacementRule {
  public:
   PlacementRule(std::span<const Candidate> nodes, uint64_t host, Placement placement)
@@ -114,7 +119,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    if (any_unknown && !any_local) by_age_ = false;  // Nodes of wire 1 keep their share.
+    // Nodes on wire version 1 report no load, and would get no puts if nodes were ranked by age.
+    if (any_unknown && !any_local) by_age_ = false;
   }
 
   int group(const Candidate& node) const {
@@ -138,16 +144,18 @@ class PlacementRule {
   const uint64_t host_;
   bool by_age_;
   double oldest_ = 0;
-  double local_ = -1;  // the best age on the caller's host
+  double local_ = -1;  // `local_` is the highest eviction age among the nodes on the caller's host.
 };
 
-// Returns the indices of all nodes in the order in which a chain with this first new key tries
-// them; its replicas go to the first few. Every host appears
-// once before any appears twice, and slow nodes and then suspects come last.
+// Returns the indices of all nodes in order of preference, for a chain whose first new block is
+// `key`. Replicas go to the first few. Healthy nodes come first, then slow ones, then suspect ones.
+// Among healthy nodes, every host appears once before any host appears twice.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);
-  std::vector<std::tuple<int, bool, int, double>> ranks;  // health, host repeats, group, draw
+  // Nodes are sorted by health, then by whether their host is a repeat, then by group and hash
+  // score.
+  std::vector<std::tuple<int, bool, int, double>> ranks;
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
     ranks.emplace_back(2 * int{node.suspect} + int{node.slow}, false, rule.group(node),

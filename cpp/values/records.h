@@ -1,4 +1,5 @@
-// Values one after the other in a string, as the SSD's journal and a kept pool's manifest have them.
+// The functions in this file serialize plain values into a byte string and read them back. The SSD
+// journal and the warm restart manifest use this format.
 #pragma once
 
 #include <cstdint>
@@ -15,7 +16,7 @@ void append_value(std::string* bytes, const Value& value) {
   bytes->append(reinterpret_cast<const char*>(&value), sizeof value);
 }
 
-// Appends the number of a list's items, or of a text's bytes, and then these.
+// Appends a vector or string as a 32-bit element count, followed by the elements.
 template <class List>
 void append_list(std::string* bytes, const List& list) {
   append_value(bytes, static_cast<uint32_t>(list.size()));

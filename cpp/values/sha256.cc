@@ -17,7 +17,8 @@ namespace {
 
 static_assert(std::endian::native == std::endian::little, "words are swapped on load and store");
 
-constexpr size_t kChunkBytes = 64;  // what one compression takes; "block" means KV here
+// SHA-256's 64-byte input blocks are called chunks here, to avoid confusion with KV blocks.
+constexpr size_t kChunkBytes = 64;
 
 using State = std::array<uint32_t, 8>;
 using Compress = void (*)(State& state, const uint8_t* data, size_t chunks);
@@ -68,7 +69,8 @@ KVSTORE_SHA_TARGET inline __m128i load16(const void* from) {
 
 KVSTORE_SHA_TARGET void compress_sha_ni(State& state, const uint8_t* data, size_t chunks) {
   const __m128i swap = _mm_set_epi64x(0x0c0d0e0f08090a0b, 0x0405060700010203);
-  // The instructions want the state as (a b e f) and (c d g h), first word highest.
+  // The SHA-NI instructions expect the state as (a b e f) and (c d g h), with the first word in the
+  // highest bits.
   const __m128i badc = _mm_shuffle_epi32(load16(&state[0]), 0xB1);
   const __m128i hgfe = _mm_shuffle_epi32(load16(&state[4]), 0x1B);
   __m128i abef = _mm_alignr_epi8(badc, hgfe, 8);
@@ -77,7 +79,7 @@ KVSTORE_SHA_TARGET void compress_sha_ni(State& state, const uint8_t* data, size_
   for (; chunks > 0; --chunks, data += kChunkBytes) {
     const __m128i abef_before = abef;
     const __m128i cdgh_before = cdgh;
-    __m128i w[4];  // the schedule's last 16 words
+    __m128i w[4];  // `w` holds the last 16 words of the message schedule.
     for (size_t i = 0; i < 4; ++i) w[i] = _mm_shuffle_epi8(load16(data + 16 * i), swap);
 #pragma GCC unroll 16
     for (size_t i = 0; i < 16; ++i) {
@@ -121,7 +123,7 @@ KVSTORE_SHA_TARGET void compress_armv8(State& state, const uint8_t* data, size_t
   for (; chunks > 0; --chunks, data += kChunkBytes) {
     const uint32x4_t abcd_before = abcd;
     const uint32x4_t efgh_before = efgh;
-    uint32x4_t w[4];  // the schedule's last 16 words
+    uint32x4_t w[4];  // `w` holds the last 16 words of the message schedule.
     for (size_t i = 0; i < 4; ++i) {
       w[i] = vreinterpretq_u32_u8(vrev32q_u8(vld1q_u8(data + 16 * i)));
     }
@@ -171,7 +173,7 @@ Sha256Digest digest(Compress compress, const void* data, size_t bytes) {
   const size_t rest = bytes % kChunkBytes;
   compress(state, from, bytes / kChunkBytes);
 
-  // The end: what is left, a one bit, zeros, the length in bits.
+  // The remaining bytes are padded with a one bit, zeros, and the message length in bits.
   std::array<uint8_t, 2 * kChunkBytes> end{};
   if (rest > 0) std::memcpy(end.data(), from + (bytes - rest), rest);
   end[rest] = 0x80;

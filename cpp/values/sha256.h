@@ -1,5 +1,6 @@
-// SHA-256 (FIPS 180-4) of one message, with the processor's SHA instructions where it has them.
-// Threads: pure functions, any thread. Instructions are chosen once, at run time.
+// The functions in this file compute SHA-256 (FIPS 180-4). They use the CPU's SHA instructions if a
+// one-time check finds them.
+// Threads: the functions are pure, so any thread may call them.
 #pragma once
 
 #include <array>
@@ -12,12 +13,13 @@ namespace kvstore {
 using Sha256Digest = std::array<uint8_t, 32>;
 
 Sha256Digest sha256(const void* data, size_t bytes);
-Sha256Digest hmac_sha256(std::string_view key, std::string_view message);  // RFC 2104
+// Computes an HMAC as specified in RFC 2104.
+Sha256Digest hmac_sha256(std::string_view key, std::string_view message);
 
-// "sha-ni", "armv8" or "portable": which path was chosen.
+// Returns the name of the selected implementation: "sha-ni", "armv8" or "portable".
 const char* sha256_path();
 
-// The portable path, whatever the machine has: tests compare the other with it.
+// The portable implementation is exposed so that tests can compare the accelerated one with it.
 Sha256Digest sha256_portable(const void* data, size_t bytes);
 
 }  // namespace kvstore

@@ -1,6 +1,6 @@
-// A vector of plain values that keeps its first N inside itself. A block mostly has one extent and
-// few parts; allocating their lists was a sixth of the time of a batch of 4 KiB blocks.
-// Unlike std::vector, moving one invalidates pointers to its items.
+// SmallVector stores up to N trivially copyable items inline, without allocating. Most blocks have
+// one extent and few checksums, and allocating those lists took a sixth of the time for a batch of
+// 4 KiB blocks. Unlike with std::vector, a move invalidates pointers to the items.
 #pragma once
 
 #include <algorithm>
@@ -82,12 +82,13 @@ class SmallVector {
 
  private:
   std::array<T, N> inside_{};
-  std::unique_ptr<T[]> heap_;  // It is null while the items fit inside.
+  std::unique_ptr<T[]> heap_;  // The pointer is null while the items are stored inline.
   size_t size_ = 0;
   size_t capacity_ = N;
 };
 
-// A put spreads its blocks over all stripes, so a report has a few items for each of them.
+// A put spreads its blocks over all stripes (lock shards) of a node's table, so a report to the
+// master usually has only a few items per stripe.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

@@ -1,5 +1,6 @@
-// What can happen to one item of a batch. A code exists only where a caller would do something
-// else. Python's `kvstore.Status` mirrors this list value by value (a test compares the two).
+// Status is the result for one item of a batch. Two outcomes get separate codes only if a caller
+// would handle them differently. Python's `kvstore.Status` has the same values, which a test
+// checks.
 #pragma once
 
 #include <cstdint>
@@ -7,16 +8,16 @@
 namespace kvstore {
 
 enum class Status : uint8_t {
-  kOk = 0,              // done; the byte count is the block's length
-  kExists = 1,          // put: the key was committed before (first writer wins)
-  kMiss = 2,            // not held here
-  kOutOfSpace = 3,      // no room before the deadline, or everything in the way is held
-  kCorrupt = 4,         // a checksum did not match
-  kUnavailable = 5,     // the holder could not be asked, or the lease was revoked
-  kTimedOut = 6,        // the deadline passed first
-  kCancelled = 7,       // the caller cancelled
-  kOutcomeUnknown = 8,  // the reply was lost; it may have happened
-  kStale = 9,           // the namespace was cleared after these keys were made
+  kOk = 0,              // The operation succeeded, and the byte count is the block's length.
+  kExists = 1,          // A put found the key already stored; the first writer wins.
+  kMiss = 2,            // The block is not stored here.
+  kOutOfSpace = 3,      // No space was freed in time, or no block could be evicted.
+  kCorrupt = 4,         // A checksum did not match.
+  kUnavailable = 5,     // The block's node was unreachable, or the read lease was revoked.
+  kTimedOut = 6,        // The deadline passed before the operation finished.
+  kCancelled = 7,       // The caller cancelled the operation.
+  kOutcomeUnknown = 8,  // The reply was lost, so the operation may or may not have happened.
+  kStale = 9,           // The namespace was cleared after the keys were computed.
 };
 
 inline constexpr int kStatusCount = 10;

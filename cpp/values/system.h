@@ -1,4 +1,5 @@
-// What every layer asks of the system: random numbers, and the words for an error or a size.
+// This file has small utilities that all layers share: random numbers, and the formatting of errno
+// values and sizes.
 #pragma once
 
 #include <sys/random.h>
@@ -14,7 +15,8 @@ namespace kvstore {
 inline std::string errno_text(int error) { return std::generic_category().message(error); }
 inline std::string mib_text(uint64_t bytes) { return std::to_string(bytes >> 20) + " MiB"; }
 
-// From the kernel: names and nonces nobody guesses.
+// Fills `out` with random bytes from the kernel, suitable for unguessable ids and nonces. In a
+// simulation, the bytes are deterministic.
 inline void random_bytes(std::span<uint8_t> out) {
   for (; simulated != nullptr && !out.empty(); out = out.subspan(1))
     out[0] = static_cast<uint8_t>(mix(++simulated->random_state));

@@ -1,4 +1,5 @@
-// The caller's side of a read of many blocks from a lower tier. The tier calls it on the caller's thread.
+// TierReader holds the deadline and callbacks for reading a batch of blocks from a lower tier, such
+// as the SSD. All callbacks run on the thread that requested the read.
 #pragma once
 
 #include <functional>
@@ -12,23 +13,25 @@
 namespace kvstore {
 
 struct TierReader {
-  // A device may write a block straight into these pieces, and fill them beyond the block's end.
-  // The tier holds `owner` for as long as that can happen, which may be after the read has returned.
+  // A Target is memory that the tier may read a block into directly, possibly writing past the
+  // block's end within `pieces`. The tier keeps `owner` alive until the I/O completes, which may be
+  // after read() has returned.
   struct Target {
     std::vector<std::span<uint8_t>> pieces;
     std::shared_ptr<void> owner;
   };
   enum class Result : uint8_t {
-    kBuffered,  // The block is in `bytes`.
+    kBuffered,  // The block's data is passed to take() as `bytes`.
     kInTarget,
-    kMissed,  // The block is late, or has left the tier.
-    kLost     // The device has failed to read the block.
+    kMissed,  // The read timed out, or the block is no longer in the tier.
+    kLost     // The read failed with an I/O error.
   };
 
   Nanos deadline = kNever;
-  // It is called once for each block that was prepared, in any order.
+  // The tier calls take() once with the result of each prepared block, in any order.
   std::function<void(size_t block, Result, std::span<const uint8_t> bytes)> take;
-  // It is called for the blocks in order, before their reads. Without a target, no further one is read.
+  // The tier calls prepare() for each block in order, to get its destination. Returning nullopt
+  // skips that block and all later ones.
   std::function<std::optional<Target>(size_t block)> prepare = [](size_t) { return Target{}; };
   std::function<bool()> stopped = [] { return false; };
 };
