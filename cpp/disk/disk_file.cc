@@ -107,7 +107,7 @@ bool device_failed(DiskFile::Failure* failure, const std::string& what, int erro
 std::unique_ptr<DiskFile> DiskFile::open(const std::string& folder, uint64_t bytes,
                                          Failure* failure) {
   if (bytes < kDiskBytesMin) {
-    *failure = {"an SSD tier of less than " + mib(kDiskBytesMin)};
+    *failure = {"the SSD capacity is less than the minimum of " + mib(kDiskBytesMin)};
     return nullptr;
   }
   std::unique_ptr<DiskFile> file(new DiskFile());
@@ -178,7 +178,7 @@ bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
   if (found.st_size != size && is_foreign(descriptor_))
     return failed(failure, path_ + " is not a store's file; move it away, or name another folder");
   if (found.st_size > size && ftruncate(descriptor_, size) != 0)
-    return device_failed(failure, path_ + ": cannot be made shorter", errno);
+    return device_failed(failure, path_ + ": cannot be truncated", errno);
   // Free space is checked before fallocate(), which on some file systems fills the whole disk
   // before it fails. The check is skipped if the file system reports no size.
   struct statvfs disk {};
@@ -193,7 +193,8 @@ bool DiskFile::allocate(uint64_t bytes, Failure* failure) {
   const bool full = error == ENOSPC || error == EDQUOT || error == EFBIG;
   device_failed(failure, path_ + (full ? ": no room for " : ": cannot get ") + mib(bytes), error);
   if (full) failure->why += "; give a smaller capacity, or another disk";
-  if (ftruncate(descriptor_, found.st_size) != 0) failure->why += "; the file keeps what it got";
+  if (ftruncate(descriptor_, found.st_size) != 0)
+    failure->why += "; the partly allocated space could not be freed";
   return false;
 }
 

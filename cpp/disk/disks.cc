@@ -28,7 +28,7 @@ std::unique_ptr<Disks> Disks::open(const DiskOptions& options, std::string* erro
                                    std::unique_ptr<DiskQueue> queue,
                                    std::vector<std::string>* dead) {
   if (options.folders.size() > kDisksMax) {
-    *error = "an SSD tier of more than " + std::to_string(kDisksMax) + " folders";
+    *error = "an SSD tier cannot have more than " + std::to_string(kDisksMax) + " folders";
     return nullptr;
   }
   std::unique_ptr<Disks> tier(new Disks());

@@ -172,7 +172,7 @@ void Regions::journaled(uint64_t number) {
   // reject an older copy of the journal, which would bring the removed blocks back.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
-  if (error != 0) turn_off("the number of the journal cannot be written", error);
+  if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
   reported_.notify_all();
   common_->want_work();  // Victims that were waiting for this transaction can now be evicted.

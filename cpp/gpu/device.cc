@@ -103,13 +103,14 @@ DeviceReport report_devices() {
   const CudaDriver* const driver = CudaDriver::open(&report.error);
   int count = 0;
   if (driver == nullptr ||
-      !driver->worked(driver->version(&report.driver_version), "say its version", &report.error) ||
+      !driver->worked(driver->version(&report.driver_version), "report its version",
+                      &report.error) ||
       !driver->worked(driver->count(&count), "count devices", &report.error)) {
     return report;
   }
   for (int number = 0; number < count; ++number) {
     std::array<char, 256> name{};
-    if (!driver->worked(driver->name(name.data(), name.size() - 1, number), "name a GPU",
+    if (!driver->worked(driver->name(name.data(), name.size() - 1, number), "get a GPU's name",
                         &report.error)) {
       return report;
     }
@@ -218,8 +219,9 @@ std::unique_ptr<DeviceEvent> Device::record_event(uintptr_t stream, std::string*
   }
   auto marker = std::make_unique<DeviceEvent>(*this, event);
   const int recorded = driver_.record(event, reinterpret_cast<void*>(stream));
-  return driver_.worked(recorded, "mark the stream of this memory", error) ? std::move(marker)
-                                                                           : nullptr;
+  return driver_.worked(recorded, "record an event on this memory's stream", error)
+             ? std::move(marker)
+             : nullptr;
 }
 
 std::unique_ptr<DeviceMemory> Device::allocate(uint64_t bytes, std::string* error) const {
@@ -251,12 +253,12 @@ std::unique_ptr<HostPin> Device::pin(std::span<uint8_t> memory, std::string* err
 bool Device::flush_rdma_writes(std::string* error) const {
   const Current current(*this);
   if (driver_.flush_rdma_writes == nullptr) {
-    *error = "this CUDA driver cannot wait for what a NIC has written";
+    *error = "this CUDA driver cannot flush GPUDirect RDMA writes";
     return false;
   }
   return current.entered(error) &&
          driver_.worked(driver_.flush_rdma_writes(cuda::kThisContext, cuda::kForItsWork),
-                        "wait for what a NIC has written", error);
+                        "flush GPUDirect RDMA writes", error);
 }
 
 std::unique_ptr<DeviceStream> Device::take_stream(std::string* error) const {
@@ -304,7 +306,7 @@ bool DeviceEvent::done(std::string* error) const {
   const Device::Current current(device_);
   const int result = device_.driver().query(event_);
   return result != cuda::kNotReady &&
-         device_.driver().worked(result, "finish what the memory's stream was given", error);
+         device_.driver().worked(result, "finish the work on this memory's stream", error);
 }
 
 }  // namespace kvstore

@@ -93,7 +93,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--check", action="store_true", help="write nothing, and assemble it")
+    parser.add_argument(
+        "--check", action="store_true", help="verify the header instead of writing it"
+    )
     check = parser.parse_args().check
     ptx = compile_kernel()
     if not check:

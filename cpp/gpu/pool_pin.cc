@@ -81,7 +81,7 @@ struct PoolPin::Worker {
     const CudaDriver& driver = device.driver();
     size_t total = 0;
     return current.entered(error) &&
-           driver.worked(driver.memory_info(&spare, &total), "tell its free memory", error);
+           driver.worked(driver.memory_info(&spare, &total), "report the GPU's free memory", error);
   }
 
   // Returns whether the GPU has memory for pinning another chunk. A shortage may be temporary,

@@ -51,7 +51,7 @@ std::string Interleave::check(const HostLimits& host, const std::string& wanted)
   if (wanted == "local" || wanted == "auto") return "";
   const IdList nodes = parse_id_list(wanted), allowed = host.memory_nodes();
   if (!nodes.empty() && std::ranges::includes(allowed, nodes)) return "";
-  if (allowed.empty()) return "numa=" + wanted + "; this system names no NUMA nodes";
+  if (allowed.empty()) return "numa=" + wanted + "; this system reports no NUMA nodes";
   return "numa=" + wanted + "; this process may use the NUMA nodes " + id_list_text(allowed);
 }
 
@@ -79,7 +79,7 @@ void Interleave::apply(std::span<uint8_t> pool) {
               mask.size() * kMaskWordBits + 1, 0U) == 0) {
     visit_.clear();
   } else {
-    description_ += " by first touch, as mbind says: " + errno_text(errno);
+    description_ += " by first touch, because mbind failed: " + errno_text(errno);
   }
 }
 

@@ -10,7 +10,7 @@
 namespace kvstore {
 namespace {
 
-static_assert(std::endian::native == std::endian::little, "integers are hashed as they lie");
+static_assert(std::endian::native == std::endian::little, "integers are hashed in host byte order");
 
 // The tags keep different kinds of keys from colliding. With a 16-byte tag, a 16-token block
 // without extra keys hashes 112 bytes. That fits into two SHA-256 compressions (up to 119 bytes),

@@ -18,7 +18,7 @@
 namespace kvstore {
 namespace {
 
-static_assert(std::endian::native == std::endian::little, "words are read as they lie in memory");
+static_assert(std::endian::native == std::endian::little, "words are read in host byte order");
 
 // ---- arithmetic modulo the polynomial, at compile time -----------------------------------------
 // Polynomials are stored bit-reflected, so bit 31 is the coefficient of x^0.
