@@ -68,20 +68,20 @@ class Arrivals {
       const std::lock_guard lock(mutex_);
       if (error != 0) awaited.chunk.error = error;
       if (--awaited.num_requests > 0) return;
-      stretches_.push_back(std::move(awaited.chunk));
+      chunks_.push_back(std::move(awaited.chunk));
     }
     any_.notify_one();
   }
   std::vector<ReadChunk> wait(Nanos until) {
     std::unique_lock lock(mutex_);
-    any_.wait_until(lock, to_time_point(until), [this] { return !stretches_.empty(); });
-    return std::exchange(stretches_, {});
+    any_.wait_until(lock, to_time_point(until), [this] { return !chunks_.empty(); });
+    return std::exchange(chunks_, {});
   }
 
  private:
   std::mutex mutex_;
   std::condition_variable any_;
-  std::vector<ReadChunk> stretches_;  // mutex_ guards this list.
+  std::vector<ReadChunk> chunks_;  // mutex_ guards this list.
 };
 
 // Landing hands out bounce buffers for reads. Small reads share one huge page.

@@ -144,7 +144,7 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
     set_room(number, 0);
     if (region.generation == 0) --num_unused_;
     region.state = State::kFilling;
-    region.generation = ++common_->lives;
+    region.generation = ++common_->last_generation;
     region.gaps = std::move(gaps);
     region.next_position = 0;
     smallest_ = {block_bytes, smallest_[0]};
@@ -390,7 +390,8 @@ void Regions::protect(DiskRef ref) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.protected_until = common_->lives.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
+  region.protected_until =
+      common_->last_generation.load() + kGraceRegionsMin + regions_.size() / kGraceShare;
   if (const Place& named = region.places[ref.position];
       named.eviction_class == EvictionClass::kEvictFirst)
     order_.retain({ref.region, ref.position}, named.used, EvictionClass::kUnclassified);
@@ -455,8 +456,8 @@ std::optional<Regions::Leaving> Regions::leaving(const Spaces& over_quota, Stamp
   const auto plan = common_->plan_is_active();
   while (is_in_use_ && !has_room_ahead() && !is_packing_) {
     const uint64_t block_bytes = std::max(std::exchange(waiting_bytes_, 0), smallest_block());
-    const auto chosen =
-        order_.choose({over_quota, plan, block_bytes, common_->lives.load(), in_use_since});
+    const auto chosen = order_.choose(
+        {over_quota, plan, block_bytes, common_->last_generation.load(), in_use_since});
     if (!chosen) break;
     const bool has_gap = order_.has_gap(*chosen, block_bytes);
     begin_leaving(*chosen);

@@ -107,7 +107,7 @@ struct DisksCommon {
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
   StampClock clock;  // The clock reference does not change after startup.
-  std::atomic<uint64_t> lives{0};
+  std::atomic<uint64_t> last_generation{0};
   std::atomic<uint64_t> switches{0};
   std::atomic<uint64_t> catch_ups{0};
   std::mutex mutex;  // This mutex may be locked while a disk's mutex is held, but not the reverse.

@@ -239,7 +239,7 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
       if (!know(ref, line.record)) erase(ref);
     }
   };
-  std::map<uint32_t, RegionTable> anew;
+  std::map<uint32_t, RegionTable> resized;
   for (const auto& [key, value] : lines) {
     if (key[0] != 'r' || key.size() != 5) continue;
     const uint32_t region = region_in(key);
@@ -249,12 +249,12 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
       const std::lock_guard lock(mutex_);
       note_absence(region);
     } else if (auto found = table_of(region, lines, space, common_->clock); found && cut.differs) {
-      cut_again(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &anew);
+      cut_again(region / cut.in_turn * cut.region_bytes, std::move(*found), region_bytes, &resized);
     } else if (found) {
       take(region, *found);
     }
   }
-  for (auto& [region, found] : anew) {
+  for (auto& [region, found] : resized) {
     if (region < regions_.size()) take(region, found);
   }
 }
@@ -277,9 +277,9 @@ void Regions::restore_region(uint32_t number, const RegionTable& table) {
     region.places[line.position].offset = line.offset;
     region.add(line.position, line.record);
   }
-  uint64_t lives = common_->lives.load();
-  while (lives < table.generation &&
-         !common_->lives.compare_exchange_weak(lives, table.generation)) {
+  uint64_t last_generation = common_->last_generation.load();
+  while (last_generation < table.generation &&
+         !common_->last_generation.compare_exchange_weak(last_generation, table.generation)) {
   }
   const std::lock_guard lock(mutex_);
   set_room(number, 0);

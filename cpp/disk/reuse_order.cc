@@ -33,7 +33,7 @@ class ReuseOrder::NextVictims {
   }
   bool empty() const { return tops_.empty(); }
   Block next() const { return order_.heaps_.at(tops_.begin()->second).front().block; }
-  bool next_is_wanted() const {
+  bool next_is_retained() const {
     const auto& [rank, key] = *tops_.begin();
     return plan_ && rank.first == Turn::kByAge && key.second == EvictionClass::kRetain;
   }
@@ -229,7 +229,7 @@ void ReuseOrder::choose_victims(const Request& request) {
     const bool has_fair_gap = most_reclaimable() >= region_bytes_ / kFairGapShare;
     const uint64_t step = (has_fair_gap ? kVictimRegions : kRegionsTried) * region_bytes_;
     const bool enough = reclaimable_bytes_ >= std::min(target, before + step) ||
-                        (has_fair_gap && victims.next_is_wanted());
+                        (has_fair_gap && victims.next_is_retained());
     if (enough && most_reclaimable() >= request.block_bytes) return;
   }
 }
@@ -238,7 +238,7 @@ uint32_t ReuseOrder::best_region(const Request& request) const {
   auto rank = ranks_.begin();
   for (unsigned i = 0; i < kRegionsTried && rank != ranks_.end(); ++i, ++rank) {
     if (!rank->offered || rank->reclaimable_bytes < region_bytes_ / kReclaimableShare) break;
-    if (regions_[rank->region].protected_until <= request.lives &&
+    if (regions_[rank->region].protected_until <= request.last_generation &&
         has_gap(rank->region, request.block_bytes))
       return rank->region;
   }

@@ -48,9 +48,9 @@ class ReuseOrder {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
     uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
-    // `lives` is the tier's current generation counter. Regions whose `protected_until` is higher
+    // `last_generation` is the newest in the tier. Regions whose `protected_until` is higher
     // are chosen last.
-    uint64_t lives = 0;
+    uint64_t last_generation = 0;
     // Quota eviction stops at blocks accessed since this time, because a running get may still need
     // them.
     Stamp in_use_since = UINT64_MAX;

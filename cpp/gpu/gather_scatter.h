@@ -119,12 +119,12 @@ KVSTORE_KERNEL_CODE void copy_words(const u64* sources, const u64* targets, u32 
 
 template <class Memory>
 KVSTORE_KERNEL_CODE void copy_tile(const Launch& launch, const Move& move, const Shape& shape,
-                                   u32 tile, u32 stream, Memory& memory) {
+                                   u32 tile, u32 lane, Memory& memory) {
   u64 sources[kWordsInFlight] = {}, targets[kWordsInFlight] = {};
   u32 count = 0;
   KVSTORE_UNROLL
   for (u32 i = 0; i < kWordsInFlight; ++i) {
-    const u32 word = (tile - move.first_tile) * kTileWords + i * kWarpThreads + stream;
+    const u32 word = (tile - move.first_tile) * kTileWords + i * kWarpThreads + lane;
     const u32 byte = move.first_byte + word * move.word_bytes;
     if (byte >= move.end_byte) continue;
     const u64 strided = strided_address(launch, move, shape, byte, memory);

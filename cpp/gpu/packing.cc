@@ -64,7 +64,7 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
   uintptr_t base = host;
   std::vector<int64_t> shape(order.size()), strides(order.size());
   // A dimension with gaps on the GPU needs a separate copy for each of its indices.
-  std::vector<StridedRun::Dim> apart;
+  std::vector<StridedRun::Dim> gapped;
   std::vector<uint64_t> steps;  // `steps` holds the host strides of the dimensions with gaps.
   for (const size_t i : order) {
     const auto [count, stride] = run.dims[i];
@@ -78,15 +78,15 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
       base += (count - 1) * packed;
       piece.device -= (count - 1) * static_cast<uint64_t>(distance);
     }
-    if (apart.empty() && static_cast<uint64_t>(distance) == packed) {
+    if (gapped.empty() && static_cast<uint64_t>(distance) == packed) {
       piece.bytes *= count;
     } else {
-      apart.push_back({count, distance});
+      gapped.push_back({count, distance});
       steps.push_back(packed);
     }
     packed *= count;
   }
-  add_pieces(piece, apart, steps, &layout->pieces);
+  add_pieces(piece, gapped, steps, &layout->pieces);
   append_run(runs, make_run(base, run.piece_bytes, shape, strides));
 }
 

@@ -43,12 +43,12 @@ void finish_stores() {
 #endif
 }
 
-template <CopyKind way, class Ours>
+template <CopyKind kind, class Ours>
 void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
-  if constexpr (way == CopyKind::kGather) {
+  if constexpr (kind == CopyKind::kGather) {
     std::memcpy(ours, piece, bytes);
   } else {
-    if (way == CopyKind::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
+    if (kind == CopyKind::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
         reinterpret_cast<uintptr_t>(piece) % kCacheLineBytes == 0) {
       for (size_t at = 0; at < bytes; at += 16) store16<true>(piece + at, ours + at);
     } else {
@@ -103,14 +103,14 @@ void transpose_square(uint8_t* to, int64_t to_stride, const uint8_t* from, int64
 }
 
 // Copies between a matrix whose columns are contiguous in memory and the row-major buffer `ours`.
-template <CopyKind way, class T, class Ours>
+template <CopyKind kind, class T, class Ours>
 void transpose(const PieceMatrix& matrix, Ours* ours) {
   constexpr size_t side = kSide<T>;
   const uint64_t length = matrix.rows;
   const auto ours_stride = static_cast<int64_t>(matrix.columns * sizeof(T));
   const uint64_t whole = length / side * side;
   const uint64_t line_bytes = length * sizeof(T);
-  const bool dense = way == CopyKind::kScatterStreaming &&
+  const bool dense = kind == CopyKind::kScatterStreaming &&
                      matrix.column_stride == static_cast<int64_t>(line_bytes) &&
                      (line_bytes | reinterpret_cast<uintptr_t>(matrix.base)) % 16 == 0;
   for (uint64_t first = 0; first < matrix.columns; first += side) {
@@ -120,7 +120,7 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
     uint64_t done = 0;
     for (; lines == side && done < whole; done += side) {
       Ours* const square = column + static_cast<int64_t>(done) * ours_stride;
-      if constexpr (way == CopyKind::kGather) {
+      if constexpr (kind == CopyKind::kGather) {
         transpose_square<T, false>(square, ours_stride, line + done * sizeof(T),
                                    matrix.column_stride);
       } else {
@@ -130,8 +130,8 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
     }
     for (uint64_t i = 0; i < lines; ++i, line += matrix.column_stride) {
       for (uint64_t j = done; j < length; ++j)
-        copy_piece<way>(line + j * sizeof(T),
-                        column + static_cast<int64_t>(j) * ours_stride + i * sizeof(T), sizeof(T));
+        copy_piece<kind>(line + j * sizeof(T),
+                         column + static_cast<int64_t>(j) * ours_stride + i * sizeof(T), sizeof(T));
     }
   }
 }
@@ -139,7 +139,7 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
 // ---- copying without transposing ----------------------------------------------------------------
 
 // A nonzero `fixed` gives the piece size at compile time, so that the compiler can inline the copy.
-template <CopyKind way, size_t fixed, class Ours>
+template <CopyKind kind, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;
   struct Axis {
@@ -155,40 +155,40 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
     uint8_t* piece = matrix.base + static_cast<int64_t>(i) * outer.stride;
     Ours* to = ours + i * outer.ours_stride;
     for (uint64_t j = 0; j < inner.count; ++j) {
-      copy_piece<way>(piece, to, bytes);
+      copy_piece<kind>(piece, to, bytes);
       piece += inner.stride;
       to += inner.ours_stride;
     }
   }
 }
 
-template <CopyKind way, class T, class Ours>
+template <CopyKind kind, class T, class Ours>
 void copy_elements(const PieceMatrix& matrix, Ours* ours) {
-  if (matrix.row_stride == sizeof(T)) return transpose<way, T>(matrix, ours);
-  copy_pieces<way, sizeof(T)>(matrix, ours);
+  if (matrix.row_stride == sizeof(T)) return transpose<kind, T>(matrix, ours);
+  copy_pieces<kind, sizeof(T)>(matrix, ours);
 }
 
-template <CopyKind way, class Ours>
+template <CopyKind kind, class Ours>
 void copy_matrix(const PieceMatrix& matrix, Ours* ours) {
   switch (matrix.piece_bytes) {
     case 1:
-      return copy_elements<way, uint8_t>(matrix, ours);
+      return copy_elements<kind, uint8_t>(matrix, ours);
     case 2:
-      return copy_elements<way, uint16_t>(matrix, ours);
+      return copy_elements<kind, uint16_t>(matrix, ours);
     case 4:
-      return copy_elements<way, uint32_t>(matrix, ours);
+      return copy_elements<kind, uint32_t>(matrix, ours);
     case 8:
-      return copy_elements<way, uint64_t>(matrix, ours);
+      return copy_elements<kind, uint64_t>(matrix, ours);
     case 16:
-      return copy_pieces<way, 16>(matrix, ours);
+      return copy_pieces<kind, 16>(matrix, ours);
     case 64:
-      return copy_pieces<way, 64>(matrix, ours);
+      return copy_pieces<kind, 64>(matrix, ours);
     case 128:
-      return copy_pieces<way, 128>(matrix, ours);
+      return copy_pieces<kind, 128>(matrix, ours);
     case 256:
-      return copy_pieces<way, 256>(matrix, ours);
+      return copy_pieces<kind, 256>(matrix, ours);
     default:
-      return copy_pieces<way, 0>(matrix, ours);
+      return copy_pieces<kind, 0>(matrix, ours);
   }
 }
 
