@@ -20,8 +20,9 @@ constexpr size_t kCacheLineBytes = 64;
 
 enum class CopyKind { kGather, kScatter, kScatterStreaming };
 
-// `streaming`: past the cache, for whole lines that nobody reads soon. A load into pages with the
-// token first ran 1.3 times as fast. REQUIRES: then `to` on 16 bytes.
+// Stores 16 bytes. With `streaming`, the store is non-temporal, which suits whole cache lines that
+// are not read soon. That made loading into token-major KV pages 1.3 times as fast.
+// REQUIRES: `to` is 16-byte aligned if `streaming` is set.
 template <bool streaming>
 void store16(uint8_t* to, const void* from) {
 #if defined(__x86_64__)
@@ -34,19 +35,20 @@ void store16(uint8_t* to, const void* from) {
   std::memcpy(to, from, 16);
 }
 
-// Streaming stores are not ordered with the ordinary one that later says the block is there.
+// Non-temporal stores need a fence, or the later store that publishes the block could overtake
+// them.
 void finish_stores() {
 #if defined(__x86_64__)
   _mm_sfence();
 #endif
 }
 
-template <CopyKind way, class Ours>
+template <CopyKind kind, class Ours>
 void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
-  if constexpr (way == CopyKind::kGather) {
+  if constexpr (kind == CopyKind::kGather) {
     std::memcpy(ours, piece, bytes);
   } else {
-    if (way == CopyKind::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
+    if (kind == CopyKind::kScatterStreaming && bytes % kCacheLineBytes == 0 &&
         reinterpret_cast<uintptr_t>(piece) % kCacheLineBytes == 0) {
       for (size_t at = 0; at < bytes; at += 16) store16<true>(piece + at, ours + at);
     } else {
@@ -56,9 +58,9 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
 }
 
 // ---- transposing -------------------------------------------------------------------------------
-// A square of as many elements a side as a register of 16 bytes holds is transposed by shuffles:
-// after each of log2(side) rounds, in which registers half a square apart are zipped, the elements
-// stand one binary digit further. One element at a time ran at a twelfth of the speed.
+// A square tile, with one 16-byte register per row, is transposed in log2(side) rounds of shuffles.
+// Each round interleaves row i with row i + side/2. This is 12 times as fast as copying one element
+// at a time.
 
 template <class T>
 struct Register {
@@ -68,7 +70,8 @@ struct Register {
 template <class T>
 inline constexpr size_t kSide = 16 / sizeof(T);
 
-// The elements of a and b by turns: those of the first halves, or of the second.
+// Interleaves the elements of the first halves of `a` and `b`, or with `second`, of their second
+// halves.
 template <class T, bool second, size_t... i>
 Register<T> zip(Register<T> a, Register<T> b, std::index_sequence<i...>) {
   constexpr size_t first = second ? kSide<T> / 2 : 0;
@@ -99,15 +102,15 @@ void transpose_square(uint8_t* to, int64_t to_stride, const uint8_t* from, int64
     store16<streaming>(to + static_cast<int64_t>(i) * to_stride, &lines[i]);
 }
 
-// The matrix's columns are lines of touching elements: line[i] of the matrix is column i of ours.
-template <CopyKind way, class T, class Ours>
+// Copies between a matrix whose columns are contiguous in memory and the row-major buffer `ours`.
+template <CopyKind kind, class T, class Ours>
 void transpose(const PieceMatrix& matrix, Ours* ours) {
   constexpr size_t side = kSide<T>;
   const uint64_t length = matrix.rows;
   const auto ours_stride = static_cast<int64_t>(matrix.columns * sizeof(T));
   const uint64_t whole = length / side * side;
   const uint64_t line_bytes = length * sizeof(T);
-  const bool dense = way == CopyKind::kScatterStreaming &&
+  const bool dense = kind == CopyKind::kScatterStreaming &&
                      matrix.column_stride == static_cast<int64_t>(line_bytes) &&
                      (line_bytes | reinterpret_cast<uintptr_t>(matrix.base)) % 16 == 0;
   for (uint64_t first = 0; first < matrix.columns; first += side) {
@@ -117,7 +120,7 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
     uint64_t done = 0;
     for (; lines == side && done < whole; done += side) {
       Ours* const square = column + static_cast<int64_t>(done) * ours_stride;
-      if constexpr (way == CopyKind::kGather) {
+      if constexpr (kind == CopyKind::kGather) {
         transpose_square<T, false>(square, ours_stride, line + done * sizeof(T),
                                    matrix.column_stride);
       } else {
@@ -127,16 +130,16 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
     }
     for (uint64_t i = 0; i < lines; ++i, line += matrix.column_stride) {
       for (uint64_t j = done; j < length; ++j)
-        copy_piece<way>(line + j * sizeof(T),
-                        column + static_cast<int64_t>(j) * ours_stride + i * sizeof(T), sizeof(T));
+        copy_piece<kind>(line + j * sizeof(T),
+                         column + static_cast<int64_t>(j) * ours_stride + i * sizeof(T), sizeof(T));
     }
   }
 }
 
-// ---- pieces as they are ------------------------------------------------------------------------
+// ---- copying without transposing ----------------------------------------------------------------
 
-// `fixed`: the size of a piece where the compiler shall know it.
-template <CopyKind way, size_t fixed, class Ours>
+// A nonzero `fixed` gives the piece size at compile time, so that the compiler can inline the copy.
+template <CopyKind kind, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;
   struct Axis {
@@ -146,46 +149,46 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   };
   Axis outer{matrix.rows, matrix.row_stride, matrix.columns * bytes};
   Axis inner{matrix.columns, matrix.column_stride, bytes};
-  // The far memory is walked in order of its addresses: ours is in the cache.
+  // The loops walk the strided matrix in address order, because only the buffer `ours` is in cache.
   if (std::abs(outer.stride) < std::abs(inner.stride)) std::swap(outer, inner);
   for (uint64_t i = 0; i < outer.count; ++i) {
     uint8_t* piece = matrix.base + static_cast<int64_t>(i) * outer.stride;
     Ours* to = ours + i * outer.ours_stride;
     for (uint64_t j = 0; j < inner.count; ++j) {
-      copy_piece<way>(piece, to, bytes);
+      copy_piece<kind>(piece, to, bytes);
       piece += inner.stride;
       to += inner.ours_stride;
     }
   }
 }
 
-template <CopyKind way, class T, class Ours>
+template <CopyKind kind, class T, class Ours>
 void copy_elements(const PieceMatrix& matrix, Ours* ours) {
-  if (matrix.row_stride == sizeof(T)) return transpose<way, T>(matrix, ours);
-  copy_pieces<way, sizeof(T)>(matrix, ours);
+  if (matrix.row_stride == sizeof(T)) return transpose<kind, T>(matrix, ours);
+  copy_pieces<kind, sizeof(T)>(matrix, ours);
 }
 
-template <CopyKind way, class Ours>
+template <CopyKind kind, class Ours>
 void copy_matrix(const PieceMatrix& matrix, Ours* ours) {
   switch (matrix.piece_bytes) {
     case 1:
-      return copy_elements<way, uint8_t>(matrix, ours);
+      return copy_elements<kind, uint8_t>(matrix, ours);
     case 2:
-      return copy_elements<way, uint16_t>(matrix, ours);
+      return copy_elements<kind, uint16_t>(matrix, ours);
     case 4:
-      return copy_elements<way, uint32_t>(matrix, ours);
+      return copy_elements<kind, uint32_t>(matrix, ours);
     case 8:
-      return copy_elements<way, uint64_t>(matrix, ours);
+      return copy_elements<kind, uint64_t>(matrix, ours);
     case 16:
-      return copy_pieces<way, 16>(matrix, ours);
+      return copy_pieces<kind, 16>(matrix, ours);
     case 64:
-      return copy_pieces<way, 64>(matrix, ours);
+      return copy_pieces<kind, 64>(matrix, ours);
     case 128:
-      return copy_pieces<way, 128>(matrix, ours);
+      return copy_pieces<kind, 128>(matrix, ours);
     case 256:
-      return copy_pieces<way, 256>(matrix, ours);
+      return copy_pieces<kind, 256>(matrix, ours);
     default:
-      return copy_pieces<way, 0>(matrix, ours);
+      return copy_pieces<kind, 0>(matrix, ours);
   }
 }
 
