@@ -1,1 +1,4 @@
-"""Packages under other projects' names. They are found only where this folder is in PYTHONPATH."""
+"""Drop-in replacements for other projects' packages.
+
+Python finds them under those projects' names only when this folder is on PYTHONPATH.
+"""

@@ -1,4 +1,7 @@
-"""Puts kvstore in the place of `mooncake.store`. An installed Mooncake keeps its other modules."""
+"""Replaces `mooncake.store` with kvstore.
+
+If Mooncake is installed, its other modules can still be imported.
+"""
 
 from pkgutil import extend_path
 

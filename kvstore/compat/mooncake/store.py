@@ -1,3 +1,3 @@
-"""`mooncake.store` over kvstore (docs/mooncake.md)."""
+"""Implements the module `mooncake.store` on top of kvstore (docs/mooncake.md)."""
 
-from kvstore.integrations.mooncake import *  # noqa: F403 - all that it exports
+from kvstore.integrations.mooncake import *  # noqa: F403 - This module re-exports the whole API.

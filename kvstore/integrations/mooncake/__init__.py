@@ -1,9 +1,9 @@
-"""Mooncake's Python store API over a kvstore node or cluster (docs/mooncake.md).
+"""Implements Mooncake's Python store API on a kvstore node or cluster (docs/mooncake.md).
 
     from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 
-`kvstore mooncake COMMAND` makes this package a program's `mooncake.store`. Names, arguments and
-codes are those of Mooncake 0.3.13 and 0.3.14.
+`kvstore mooncake COMMAND` runs a program with this package as `mooncake.store`. Names, arguments
+and return codes match Mooncake 0.3.13 and 0.3.14.
 """
 
 from kvstore.integrations.mooncake.store import MooncakeDistributedStore

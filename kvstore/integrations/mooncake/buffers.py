@@ -1,8 +1,8 @@
-"""The memory that a program has registered, and how its pointers become pieces of blocks.
+"""Tracks a program's registered buffers, and converts raw pointers into arguments for the store.
 
-Mooncake's calls take bare addresses, of the host or of a GPU, and the store takes a bare address as
-the host's. So registration notes which buffers the CPU cannot read, and their pieces become CUDA
-arrays; the store has the driver confirm that. Threads: any.
+Mooncake accepts raw host and GPU addresses, but kvstore treats every raw address as host memory. A
+registered buffer that the CPU cannot read is therefore passed on as a CUDA array, which the store
+verifies with the driver. Any thread may use `Buffers`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from kvstore.integrations.mooncake.values import INVALID, OK
 
 
 class _OnGpu:
-    """Bytes of a GPU. As with Mooncake, the caller has waited for the kernels that write them."""
+    """Exposes a range of GPU memory through the CUDA array interface.
+
+    As in Mooncake, the caller must first wait for the kernels that write the memory.
+    """
 
     __slots__ = ("__cuda_array_interface__",)
 
@@ -30,7 +33,10 @@ class _OnGpu:
 
 
 class Buffers:
-    """The registered ones. Both lists are replaced, never changed, so readers take no lock."""
+    """The buffers that a client has registered.
+
+    Writers replace the two lists instead of modifying them, so readers need no lock.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -58,14 +64,14 @@ class Buffers:
         return OK
 
     def room(self, address: int) -> int | None:
-        """Bytes from there to the end of its buffer; None if it is in none."""
+        """Returns the bytes from `address` to the end of its buffer, or None if unregistered."""
         return next((each.stop - address for each in self._all if address in each), None)
 
     def on_gpu(self, address: int) -> bool:
         return any(address in each for each in self._on_gpu)
 
     def pieces(self, addresses: Sequence[int], sizes: Sequence[int]) -> list[Any]:
-        """As the store takes them. Both lists are equally long."""
+        """Converts equally long lists of addresses and sizes into buffers for a put or get."""
         pairs = zip(addresses, sizes, strict=True)
         if not self._on_gpu:
             return list(pairs)
@@ -73,7 +79,10 @@ class Buffers:
 
 
 def _cpu_can_read(address: int) -> bool:
-    """CUDA reserves a GPU's addresses without access. Pinned and managed memory can be read."""
+    """Returns whether the address is mapped as readable in this process.
+
+    CUDA reserves GPU addresses without access rights, while pinned and managed memory is readable.
+    """
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         span, rights, _ = line.split(maxsplit=2)
         start, end = (int(each, 16) for each in span.split(b"-"))

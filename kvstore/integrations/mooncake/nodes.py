@@ -1,6 +1,7 @@
-"""What an upsert asks of a cluster's nodes (cpp/client/all_nodes.h), or of a single node.
+"""The requests that an upsert sends to a cluster's nodes or to a single node.
 
-Its calls raise KvstoreError. Threads: any.
+They are implemented in cpp/client/all_nodes.h. The methods may raise KvstoreError, and any thread
+may call them.
 """
 
 from __future__ import annotations
@@ -14,23 +15,26 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-USAGE_S: Final = 0.25  # So long a single node is taken to have no SSD; a restart takes longer.
+# The client remembers for this long that a node has no SSD, as no node restarts that quickly.
+USAGE_S: Final = 0.25
 
 
 class Nodes:
-    """Those that `store` is connected to."""
+    """Sends an upsert's requests to the nodes that `store` is connected to."""
 
     def __init__(self, store: kvstore.Store) -> None:
         self._spec, self._native = store.spec, store._native
         self._without_ssd_until = -math.inf
 
     def keys(self, names: list[Any]) -> Any:
-        """Returns them as the other calls take them."""
+        """Converts object names into the key array that the other methods take."""
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Returns the fields of an `UpsertView`, and a name for the list of nodes. A single
-        node is not asked for the keys, since its put says whether it has them."""
+        """Returns the fields of an `UpsertView`, and an id of the current node list.
+
+        A standalone node is not asked whether it holds the keys, because the put will report that.
+        """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
         if (now := time.monotonic()) >= self._without_ssd_until:
@@ -41,18 +45,28 @@ class Nodes:
         return (False, True, False, False), 0
 
     def check(self, blocks: list[Any]) -> None:
-        """Raises if the put would be refused, or the removal would not reach every node."""
+        """Raises if the upsert's put would be refused, or its removal would miss a node."""
         self._native.check_lengths(sources(self._spec, blocks, len(blocks), 0))
         self._native.check_nodes()
 
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
-        """Returns a name for the nodes that it has reached, and which keys had a hard pin."""
+        """Removes the keys from all nodes.
+
+        Returns an id of the set of nodes that were reached, and for each key whether it had a hard
+        pin.
+        """
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
-        """Returns False if the list of nodes has changed since the look."""
+        """Increments the counter by which nodes detect that they have missed an upsert.
+
+        Returns False if the node list has changed since `look` returned the id `listed`.
+        """
         return self._native.raise_upsert_counter(listed)
 
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
-        """Says under which keys two nodes may hold different bytes. `reached` is from `remove`."""
+        """Returns, for each key, whether two nodes may hold conflicting values.
+
+        `reached` is the id that `remove` returned, or None if nothing was removed.
+        """
         return self._native.disputed(keys, reached)

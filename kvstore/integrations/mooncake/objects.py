@@ -1,6 +1,8 @@
-"""Mooncake's objects as blocks of a store: whole batches go in, and a code for each comes out.
+"""Stores Mooncake objects as kvstore blocks.
 
-No call raises for what the store does or lacks; the log says why a code is negative. Threads: any.
+The calls take a batch of keys and return a Mooncake status code for each. Unless a method says
+otherwise, a store failure is logged and becomes a negative code instead of an exception. Any thread
+may use `Objects`.
 """
 
 from __future__ import annotations
@@ -35,15 +37,19 @@ from kvstore.keys import text_keys
 from kvstore.types import Status, Statuses
 
 Key: TypeAlias = str | bytes
-NAME_BYTES_MAX: Final = 512  # of the store's names
-_END_BYTES: Final = 223  # A longer key keeps so much of each end, with its digest between them.
+NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
+# An overlong key is shortened to this many bytes from each end, with its hash in between.
+_END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
-BATCH_MAX: Final = 65536  # blocks in one call of the store
-GUESS_BYTES_MAX: Final = 1 << 20  # Beyond this, the copy outweighs the round trips.
-REPORT_S: Final = 1.0  # Nodes report a hundred times a second.
-SOFT_PIN_S: Final = 1800.0  # Mooncake's default
-SOFT_PIN_MS_MAX: Final = 2**42  # In nanoseconds it fits into 63 bits.
-SOFT_PIN_FRACTION: Final = 0.25  # of the pool, for one client; its oldest pins end beyond that
+BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
+# Object sizes are guessed only up to this limit, since copying then costs more than round trips.
+GUESS_BYTES_MAX: Final = 1 << 20
+# A removal waits at most this long for the master, to which nodes report every 10 ms.
+REPORT_S: Final = 1.0
+SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
+SOFT_PIN_MS_MAX: Final = 2**42  # With this cap, the duration in nanoseconds fits into 63 bits.
+# At nodes before 0.5, the client limits its soft pins to this fraction of the pool.
+SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
     Status.EXISTS: codes.OK,
@@ -63,7 +69,7 @@ log = logging.getLogger("kvstore.mooncake")
 
 
 def names_of(keys: Sequence[Key]) -> list[Any]:
-    """The store's names: the keys themselves, but for those that are empty or too long."""
+    """Converts Mooncake keys to block names. Only empty and overlong keys are changed."""
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys are one {type(keys).__name__}; pass a list")
     return [
@@ -79,17 +85,21 @@ def _name(key: object) -> Key:
     if not 0 < len(name) <= NAME_BYTES_MAX:
         digest = hashlib.sha256(name).hexdigest().encode()
         name = b"\0".join([name[:_END_BYTES], digest, name[-_END_BYTES:]])
-    return name.decode() if name.isascii() else name  # One key has one name, however it is given.
+    # An ASCII key must get the same name whether it is passed as str or as bytes.
+    return name.decode() if name.isascii() else name
 
 
 def check_keys(keys: Sequence[Key]) -> None:
-    """Raises InvalidArgument if a put must not take one of them."""
+    """Raises InvalidArgument if any key is empty."""
     if not all(keys):
         raise InvalidArgument("a key is empty")
 
 
 class Objects:
-    """Of one tenant. Raises InvalidArgument, and NodeRefused for a wrong token."""
+    """Puts, gets and removes the Mooncake objects of one tenant.
+
+    The constructor raises InvalidArgument, or NodeRefused if the token is wrong.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -98,13 +108,17 @@ class Objects:
         self.warnings = Warnings(log, connection.address)
         self.warnings.connected(self.store, "Mooncake's objects")
         self._guess_bytes = 4096
-        self._lock = threading.Lock()  # guards the rest
-        self._writers = {(1, False): self.store}  # by replicas, and whether they stay on this host
+        self._lock = threading.Lock()  # The lock guards the fields below.
+        # Puts use one connection for each combination of replica count and local placement.
+        self._writers = {(1, False): self.store}
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
-        self._owed_removals: set[Key] = set()  # A node that is away may still have these.
-        self._missed: set[Key] = set()  # as counted by `look_up`, and not stored since
-        self._owed_pins: set[Key] = set()  # of objects that may be stored, but are not pinned
+        # Removing these keys failed, so an unreachable node may still hold them.
+        self._owed_removals: set[Key] = set()
+        # `look_up` has counted these keys as misses, and they have not been stored since.
+        self._missed: set[Key] = set()
+        # These objects may have been stored without getting the pin that their put requested.
+        self._owed_pins: set[Key] = set()
 
     def close(self) -> None:
         with self._lock:
@@ -112,8 +126,11 @@ class Objects:
                 store.close()
 
     def batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
-        """The store refuses a whole batch for one bad item, and Mooncake only that item. So a
-        refused batch is halved until the item stands alone."""
+        """Runs `call` on the items [first, end), and returns a status code for each.
+
+        kvstore rejects a whole batch for one invalid item, whereas Mooncake rejects only that item.
+        A rejected batch is therefore bisected to isolate the invalid items.
+        """
         if first == end:
             return []
         try:
@@ -137,38 +154,45 @@ class Objects:
     # ---- put
 
     def put(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
-        """`blocks`: one for each key, as `Store.put` takes them."""
+        """Stores one block per key, in any form that `Store.put` takes, and returns the codes."""
         names = names_of(keys)
         if not self.accepts(config, len(names)):
             return [codes.INVALID] * len(names)
 
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
-            if self._owed_removals:  # Else the old value would come back with its node.
+            # Failed removals are retried first, or a returning node would restore the old value.
+            if self._owed_removals:
                 self._remove([name for name in names[part] if name in self._owed_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
 
         return self.batched(put_part, 0, len(names))
 
     def accepts(self, config: ReplicateConfig, num_keys: int) -> bool:
-        """Whether a put of so many keys can follow it; the log says why not."""
+        """Returns whether `config` is valid for `num_keys` keys, and logs the reason if not."""
         if fault := config.fault(num_keys):
             self.warnings.say("config", fault)
         return not fault
 
     def nodes(self, config: ReplicateConfig) -> Nodes:
-        """Returns them as the store sees them that puts with this configuration."""
+        """Returns the `Nodes` of the connection that is used for puts with `config`."""
         writer = self._writer(config)
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """If another store has put them, this one remembers from the removal that nobody has them,
-        and its next put would not look for a value."""
+        """Refreshes the main connection's location cache after an upsert on another connection.
+
+        Otherwise the cache would still list the keys as absent, and the next put would not check
+        for an existing value.
+        """
         if nodes is not self._nodes[self.store]:
             self.store.exists(names)
 
     def insert(self, names: list[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
-        """A put that gives EXISTS where another writer has come between. Raises KvstoreError."""
+        """Puts the objects, but returns EXISTS for keys that another writer has stored first.
+
+        Raises KvstoreError.
+        """
         return self._write(names, blocks, config, exclusive=True)
 
     def _write(
@@ -200,7 +224,10 @@ class Objects:
             return self._writers[replicas, local]
 
     def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
-        """The items that this put has stored, or an earlier one that failed before its pin."""
+        """Returns the indices of the objects that need a pin.
+
+        They were stored either by this put or by an earlier put that failed before pinning them.
+        """
         with self._lock:
             for name, status in zip(names, result, strict=True):
                 if status in (Status.OK, Status.OUTCOME_UNKNOWN):
@@ -213,18 +240,21 @@ class Objects:
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
-            if exclusive:  # Another upsert may have removed some of them meanwhile.
+            if exclusive:  # A pin can also fail because a concurrent upsert has removed the object.
                 lost = {name for name in names if not self.store.pin([name], keep=True)}
                 if not any(map(self._pin_is_refused, lost)):
                     return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # An object that may be evicted must not pass for a pinned one.
+            # The put must fail, or the caller would believe that evictable objects are pinned.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
         return [codes.OK] * len(names)
 
     def _pin_is_refused(self, name: Key) -> bool:
-        """Whether the object is held and yet gets no pin, too often for a race with a writer."""
+        """Returns whether the object exists but cannot be pinned.
+
+        The pin is tried four times, to rule out a race with a concurrent writer.
+        """
         store = self.store
         return all(not store.pin([name], keep=True) and store.touch([name]) for _ in range(4))
 
@@ -232,7 +262,8 @@ class Objects:
         ttl_s = SOFT_PIN_S if ttl_ms is None else min(ttl_ms, SOFT_PIN_MS_MAX) / 1000
         try:
             self.store._native.pin_for(self.store._resolve(names)[0], int(ttl_s * 1e9), True)
-        except InvalidArgument:  # A node before 0.5 ends no pin by itself.
+        # Nodes before release 0.5 cannot expire pins, so the client has to.
+        except InvalidArgument:
             self._pin_until(names, time.monotonic() + ttl_s)
 
     def _pin_until(self, names: list[Key], deadline: float) -> None:
@@ -248,20 +279,26 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # A soft pin may have been refused, and `Store.unpin` would then end a hard pin.
+            # `Store.unpin` is avoided, since it would end a hard pin if the soft pin was refused.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
     # ---- get
 
     def exists(self, keys: Sequence[Key]) -> list[int]:
-        """Each 1 or 0. Callers take it as a truth value, so a store that is away has nothing."""
+        """Returns 1 for each key that exists, and 0 for the others.
+
+        An unreachable store gives 0, because callers would treat a negative code as true.
+        """
         return [max(code, 0) for code in self._held(names_of(keys))]
 
     def look_up(self, keys: Sequence[Key]) -> list[int]:
-        """As `exists`, for the caller who gets only what exists. So a missing object counts as a
-        miss here, and a held one as a hit at its get. Callers ask again before they put it, or
-        until it comes, and so it counts once until it is stored."""
+        """Works like `exists`, and also counts missing objects in the hit statistics.
+
+        Callers only get objects that exist, so misses are counted here and hits are counted by the
+        get. A missing key counts once until it is stored, because callers poll for it or check
+        again before a put.
+        """
         names = names_of(keys)
         held = self._held(names)
         with self._lock:
@@ -274,7 +311,10 @@ class Objects:
         return [max(code, 0) for code in held]
 
     def prefetch(self, keys: Sequence[Key]) -> None:
-        """Has those on an SSD promoted. A failure is only logged, since gets do not need it."""
+        """Starts promoting the objects from SSD to DRAM.
+
+        A failure is only logged, since gets work without a prefetch.
+        """
         names = names_of(keys)
         self.batched(lambda part: [self.store.prefetch(names[part], wait=False)], 0, len(names))
 
@@ -285,7 +325,7 @@ class Objects:
                 self.store._count_lookup(some, [False] * len(some), chain=False)
 
     def _get(self, names: list[Key], targets: list[Any]) -> kvstore.GetResult:
-        """A get that counts each object as a match and its read."""
+        """Reads the objects, and counts each as a lookup and a read in the hit statistics."""
         keys = kvstore.Keys(text_keys(self.store.spec, names))
         result = self.store.get(keys, targets)
         statuses = result.codes.tobytes()
@@ -293,7 +333,10 @@ class Objects:
         return result
 
     def _lease(self, names: list[Key]) -> kvstore.Hit:
-        """Leases the leading objects for their lengths. Unlike a match, it counts no hit."""
+        """Leases the objects up to the first missing one, in order to learn their lengths.
+
+        Unlike a prefix match, this does not count as a hit.
+        """
         store = self.store
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
         return kvstore.Hit(store.spec, leases, store._timeout_ns(None))
@@ -307,7 +350,10 @@ class Objects:
         return self.batched(ask, 0, len(names))
 
     def get_into(self, keys: Sequence[Key], targets: list[Any]) -> list[int]:
-        """Each object's bytes, or a code. `targets`: one for each key, as `Store.get` has them."""
+        """Reads each object into its target, and returns its size or a negative error code.
+
+        `targets` has one entry per key, in any form that `Store.get` takes.
+        """
         names = names_of(keys)
 
         def get_part(part: slice) -> list[int]:
@@ -319,14 +365,15 @@ class Objects:
             return [code or size for code, size in zip(_codes(result), sizes, strict=True)]
 
         found = self.batched(get_part, 0, len(names))
-        if codes.INVALID in found:  # A missing object is missing, however small its target is.
+        # A missing object must give NOT_FOUND even if its target buffer is too small.
+        if codes.INVALID in found:
             refused = [i for i, code in enumerate(found) if code == codes.INVALID]
             for i, held in zip(refused, self._held([names[i] for i in refused]), strict=True):
                 found[i] = codes.NOT_FOUND if held == 0 else found[i]
         return found
 
     def get(self, keys: Sequence[Key]) -> list[BufferHandle | int]:
-        """Each object in new memory, or a code."""
+        """Returns each object in a newly allocated buffer, or an error code in its place."""
         names = names_of(keys)
         if len(names) == 1 and (guessed := self._get_guessing(names)) is not None:
             return [guessed]
@@ -335,7 +382,8 @@ class Objects:
         left = [i for i, code in enumerate(held) if code == 1]
         self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
         try:
-            while left:  # Only a lease tells lengths. It covers the keys up to the first gap.
+            # Object lengths come from a lease, and each lease stops at the first missing key.
+            while left:
                 run = self._read_run([names[i] for i in left[:BATCH_MAX]])
                 for i, value in zip(left, run, strict=False):
                     found[i] = value
@@ -346,8 +394,11 @@ class Objects:
         return found
 
     def _get_guessing(self, names: list[Key]) -> BufferHandle | int | None:
-        """Most objects are no longer than earlier ones, and then need no lease, which saves two
-        round trips of four. None if this one is longer."""
+        """Reads one object into a buffer of guessed size, or returns None if it does not fit.
+
+        Most objects are no larger than earlier ones. Guessing avoids taking a lease to learn the
+        size, which saves two of four round trips.
+        """
         value = BufferHandle(self._guess_bytes)
         try:
             result = self._get(names, [value])
@@ -364,7 +415,8 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            del value[size:]  # A read that failed over may have met an upsert's shorter value.
+            # After a failover, the read may have returned a shorter value from an upsert.
+            del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
         self.warnings.check("loaded", result)
@@ -377,7 +429,7 @@ class Objects:
         return match
 
     def size(self, key: Key) -> int:
-        """Its bytes, or a code."""
+        """Returns the object's size in bytes, or a negative error code."""
         names = names_of([key])
         if (held := self._held(names)[0]) != 1:
             return held or codes.NOT_FOUND
@@ -388,7 +440,7 @@ class Objects:
             return self._code_of(error)
 
     def replicas(self, key: Key) -> list[ReplicaDescriptor]:
-        """Empty if it is not found."""
+        """Returns the object's replicas, or an empty list if the object is not found."""
         try:
             match = self._match(names_of([key]))
             with match as hit:
@@ -399,7 +451,7 @@ class Objects:
         return [ReplicaDescriptor(place, bool(match.on_disk)) for place in places]
 
     def answers(self) -> bool:
-        """Whether the store can be asked now."""
+        """Returns whether the store is reachable right now."""
         return self._held(["health"])[0] >= 0
 
     # ---- remove
@@ -410,12 +462,15 @@ class Objects:
         def remove_part(part: slice) -> list[int]:
             held = self.store.exists_async(names[part]).wait()
             left = {name for name, there in zip(names[part], held, strict=True) if there}
-            if left and self.store.touch(list(left)) < len(left):  # A master's index may be late.
+            # The master's index may lag, so `touch` confirms at the nodes that the objects exist.
+            if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            self._until_gone(names[part])  # The index may also have what was evicted just now.
+            # Keys that were not found are awaited too, since the index may still list them.
+            self._until_gone(names[part])
             found = []
-            for name in names[part]:  # Of a key that is named twice, the first removes it.
+            # If a key is listed twice, only its first occurrence returns OK.
+            for name in names[part]:
                 found.append(codes.OK if name in left else codes.NOT_FOUND)
                 left.discard(name)
             return found
@@ -433,17 +488,23 @@ class Objects:
             raise
 
     def remove_everywhere(self, names: list[Key], nodes: Nodes) -> tuple[int, list[bool]]:
-        """As `Nodes.remove`, once no node has them. The master may not know that yet.
-        Raises KvstoreError."""
+        """Removes the objects from every node, and returns the result of `Nodes.remove`.
+
+        The master's index may still list them afterwards. Raises KvstoreError.
+        """
         reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._owed_removals.difference_update(names)
-            self._soft_pins.forget(names)  # Else their end would end the hard pin of a later put.
+            # A leftover soft pin would, on expiry, end the hard pin of a later put.
+            self._soft_pins.forget(names)
         return reached, was_pinned
 
     def _until_gone(self, names: list[Key]) -> None:
-        """A master hears of a removal with the nodes' next reports, and in Mooncake nobody finds
-        an object after its removal. The wait ends early if a key is put again meanwhile."""
+        """Waits until the master's index no longer lists the removed objects.
+
+        Mooncake never finds an object after its removal, but our master only learns of it from the
+        nodes' next reports. The wait ends early if one of the keys is put again.
+        """
         deadline = time.monotonic() + REPORT_S
         while names and self.store.exists(names).any() and time.monotonic() < deadline:
             if self.store.touch(names):
@@ -451,7 +512,10 @@ class Objects:
             time.sleep(0.002)
 
     def remove_matching(self, pattern: re.Pattern[str] | None) -> int:
-        """How many were removed, or a code. None matches all."""
+        """Removes the objects whose keys match `pattern`, or all objects if it is None.
+
+        Returns the number of objects removed, or a negative error code.
+        """
         try:
             names = {each.text for each in self.store.list() if each.text}
             if pattern is None:
@@ -468,10 +532,10 @@ class Objects:
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
-    # After a copy has emptied the CPU's caches, each call of numpy takes longer than all this.
+    # A plain loop is faster than numpy here, because the preceding copy has flushed the CPU caches.
     return [code_of[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:
-    """What is known of the key."""
+    """Returns the key text for regex matching, without the hash inside a shortened key."""
     return _DIGEST.sub("\0", name if isinstance(name, str) else name.decode(errors="replace"))

@@ -1,5 +1,7 @@
-"""When a client's soft pins end at nodes before 0.5. These have only pins that hold, so the client
-bounds them in time and in bytes. Pure: the caller has the clock and the lock.
+"""Expires soft pins on the client side, for nodes older than release 0.5.
+
+Those nodes never end a pin on their own, so the client limits the duration and total size of its
+soft pins. The caller supplies the time and does the locking.
 """
 
 from __future__ import annotations
@@ -10,27 +12,29 @@ from collections.abc import Iterable
 
 
 class SoftPins:
-    """Where they take too many bytes, those that would end first end now."""
+    """One client's soft pins. If they exceed the byte limit, those closest to expiry end early."""
 
     def __init__(self) -> None:
-        self._pins: dict[str | bytes, tuple[int, int]] = {}  # by name: its number, and its bytes
-        self._by_deadline: list[tuple[float, int, str | bytes]] = []  # a heap; forgotten ones too
+        # `_pins` maps an object's name to the pin's sequence number and the object's size.
+        self._pins: dict[str | bytes, tuple[int, int]] = {}
+        # This heap may still contain entries for pins that were replaced or removed.
+        self._by_deadline: list[tuple[float, int, str | bytes]] = []
         self._numbers = itertools.count()
         self._bytes = 0
 
     def add(self, name: str | bytes, size: int, deadline: float) -> None:
-        """It has been pinned."""
+        """Records a soft pin, replacing any earlier one for the same object."""
         self.forget([name])
         self._pins[name] = (number := next(self._numbers)), size
         self._bytes += size
         heapq.heappush(self._by_deadline, (deadline, number, name))
 
     def forget(self, names: Iterable[str | bytes]) -> None:
-        """They have been removed, and their pins with them."""
+        """Stops tracking the pins of objects that have been removed."""
         self._bytes -= sum(self._pins.pop(name, (0, 0))[1] for name in names)
 
     def take_ended(self, now: float, bytes_max: float) -> list[str | bytes]:
-        """The names to unpin."""
+        """Removes the pins that have expired or exceed `bytes_max`, and returns their names."""
         ended = []
         while self._by_deadline and (self._by_deadline[0][0] <= now or self._bytes > bytes_max):
             _, number, name = heapq.heappop(self._by_deadline)

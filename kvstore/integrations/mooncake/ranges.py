@@ -1,8 +1,8 @@
-"""Mooncake's calls for byte ranges of objects.
+"""Implements Mooncake's calls that read and write byte ranges of objects.
 
-A checksum covers a whole part of a block, and ranges are arbitrary. So objects pass through this
-process whole: a get session reads them at its start, and a put session stores them at its end.
-Threads: any, each with keys of its own.
+The store's checksums cannot verify an arbitrary range, so whole objects are buffered in this
+process. A get session reads them when it starts, and a put session stores them when it ends.
+Concurrent threads must use different keys.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Rows: TypeAlias = Sequence[Sequence[int]]
 
 
 class Ranges:
-    """One client's sessions."""
+    """Holds the open get and put sessions of one client."""
 
     def __init__(self, objects: Objects, buffers: Buffers) -> None:
         self._objects, self._buffers = objects, buffers
@@ -31,7 +31,10 @@ class Ranges:
     def _copy(
         self, value: BufferHandle | None, ranges: Sequence[Sequence[int]], *, into_value: bool
     ) -> int:
-        """`ranges`: the addresses, their sizes, and their offsets in `value`. Returns the bytes."""
+        """Copies between `value` and the caller's memory, and returns the byte count or an error.
+
+        `ranges` holds three lists: the addresses, the sizes, and the offsets within `value`.
+        """
         if value is None or len(set(map(len, ranges))) > 1:
             return codes.INVALID
         copies = [tuple(map(int, each)) for each in zip(*ranges, strict=True)]
@@ -55,7 +58,8 @@ class Ranges:
         if len(keys) != len(sizes) or config.fault(len(keys)):
             return [codes.INVALID] * len(keys)
         config = copy.copy(config)
-        config.group_ids = None  # The objects may be stored in other batches than this.
+        # `group_ids` must match the batch size, but the objects may be stored in other batches.
+        config.group_ids = None
         found = []
         for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):
             if not key or size <= 0 or key in self._puts:
@@ -116,8 +120,11 @@ class Ranges:
     def gather(
         self, addresses: Sequence[int], keys: Sequence[Sequence[Key]], *tables: Sequence[Rows]
     ) -> list[list[list[int]]]:
-        """Ranges without a session. `tables`: the offsets in the buffer, those in the object, and
-        the sizes, each by buffer, key and range."""
+        """Reads byte ranges of objects into registered buffers, without a session.
+
+        `tables` holds the buffer offsets, the object offsets and the sizes, each indexed by
+        [buffer][key][range].
+        """
         if any(len(each) != len(addresses) for each in (keys, *tables)):
             return [[[codes.INVALID]] for _ in addresses]
         wanted = list({key: None for row in keys for key in row})

@@ -1,5 +1,7 @@
-"""Mooncake's client. This file checks the form of arguments; objects.py and upserts.py talk to the
-store. Threads: any.
+"""Implements Mooncake's client class.
+
+This module checks and converts the arguments, while objects.py and upserts.py call the store. Any
+thread may use the client.
 """
 
 from __future__ import annotations
@@ -30,12 +32,15 @@ from kvstore.integrations.options import AdapterOptions
 
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
-# A put or an upsert. Its blocks are None if the lists of a call differ in length.
+# A `_Write` is a put or upsert function, which gets None as blocks if the list lengths differ.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
 class MooncakeDistributedStore:
-    """A client. Before `setup` and after `close`, puts, gets and removals give -600."""
+    """A Mooncake-compatible client.
+
+    Before `setup` and after `close`, puts, gets and removals fail with the code -600.
+    """
 
     def __init__(self) -> None:
         self._hostname = ""
@@ -72,8 +77,11 @@ class MooncakeDistributedStore:
         *,
         config: Mapping[str, Any] | None = None,
     ) -> int:
-        """Connects to the kvstore master or node at `master_server_addr`, which may come later.
-        One dict may stand for all arguments."""
+        """Connects to the kvstore master or node at `master_server_addr`.
+
+        The server does not have to be running yet. The arguments may also be passed as a single
+        dict.
+        """
         if isinstance(local_hostname, Mapping):
             config, local_hostname = local_hostname, ""
         if config is not None:
@@ -108,7 +116,10 @@ class MooncakeDistributedStore:
         return OK
 
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
-        """`server_address` names a kvstore master or node: every client here is a thin one."""
+        """Connects to the kvstore master or node at `server_address`, just as `setup` does.
+
+        Every kvstore client is a thin client, so there is no separate dummy mode.
+        """
         return self.setup("localhost", master_server_addr=server_address)
 
     def close(self) -> int:
@@ -133,7 +144,10 @@ class MooncakeDistributedStore:
         return self._buffers.unregister(int(buffer_ptr))
 
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
-        """The pieces of each of so many objects. One whose lists differ in length gets none."""
+        """Returns a list of buffers for each object, or None unless there are `count` rows.
+
+        An object whose address and size lists differ in length gets an empty list.
+        """
         if not count == len(addresses) == len(sizes):
             return None
         rows = zip(addresses, sizes, strict=True)
@@ -271,7 +285,11 @@ class MooncakeDistributedStore:
     def batch_probe_key(
         self, keys: Sequence[Key], policy: str = "none", candidate_size: int = 1
     ) -> list[int]:
-        """The policy says which objects Mooncake leases. No existence check here leases any."""
+        """Checks which keys exist.
+
+        In Mooncake, `policy` selects the objects to lease. kvstore only validates it, since its
+        existence checks take no leases.
+        """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
         if policy == "LastHitOnly" and (candidate_size < 1 or len(keys) % candidate_size):
@@ -316,7 +334,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # Connectors take any count for a hit, and a shorter object is KV of another shape.
+        # A short object is KV of the wrong shape and must fail, or connectors would count a hit.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -358,7 +376,10 @@ class MooncakeDistributedStore:
     # ---- tensors
 
     def _or_none(self, convert: Callable[..., Any], *arguments: Any) -> Any:
-        """Mooncake's calls raise nothing for what is no tensor, so the log says why."""
+        """Returns `convert(*arguments)`, or logs a warning and returns None if they are invalid.
+
+        Mooncake's tensor calls do not raise for invalid tensors either.
+        """
         try:
             return convert(*arguments)
         except InvalidArgument as error:
@@ -380,13 +401,13 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         if len(keys) != len(values):
             return [INVALID] * len(keys)
-        # An item without pieces is refused by itself.
+        # An invalid tensor becomes an empty item, which fails without failing the whole batch.
         return write(
             keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
         )
 
     def _tensor_buffers(self, count: int, addresses: Sequence[int], sizes: Sequence[int]) -> Any:
-        """Their pieces, or None unless each of them holds a tensor's object."""
+        """Returns the buffers for a put, or None if any does not hold a serialized tensor."""
 
         def checked() -> Any:
             for address, size in zip(addresses, sizes, strict=False):
@@ -461,7 +482,10 @@ class MooncakeDistributedStore:
     def batch_get_tensor_into(
         self, keys: Sequence[Key], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[Any]:
-        """Each tensor shares its buffer's memory. Wrong arguments give a code for each key."""
+        """Reads each tensor into its buffer, and returns tensors that share the buffers' memory.
+
+        If the arguments are invalid, the result is an error code for each key.
+        """
         pairs = zip(buffer_ptrs, sizes, strict=False)
         memories = [self._or_none(self._host_memory, *pair) for pair in pairs]
         if (
@@ -477,7 +501,8 @@ class MooncakeDistributedStore:
             )
         ]
 
-    # ---- remove. A reader keeps what it has leased, so nothing needs `force`.
+    # ---- remove
+    # Removals ignore `force`, because a reader keeps its leased bytes even after a removal.
 
     def remove(self, key: Key, force: bool = False) -> int:
         return self.batch_remove([key])[0]
@@ -501,7 +526,8 @@ def _write_parts(
     write: _Write, key: Key, parts: Sequence[Any], config: ReplicateConfig | None
 ) -> int:
     views = [view for part in parts if (view := memoryview(part)).nbytes]
-    return write([key], [views], config)[0] if views else OK  # as Mooncake has it
+    # As in Mooncake, writing only empty parts succeeds and stores nothing.
+    return write([key], [views], config)[0] if views else OK
 
 
 def _write_batch(
@@ -514,7 +540,10 @@ def _write_batch(
 
 
 def _options_of_environment() -> dict[str, Any]:
-    """What Mooncake's `setup` has no argument for. Raises InvalidArgument."""
+    """Reads the transport and timeout from the environment, since `setup` has no such arguments.
+
+    Raises InvalidArgument.
+    """
     options: dict[str, Any] = {"transport": os.environ.get("KVSTORE_MOONCAKE_TRANSPORT", "auto")}
     if seconds := os.environ.get("KVSTORE_MOONCAKE_TIMEOUT_S"):
         try:

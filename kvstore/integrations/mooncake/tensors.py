@@ -1,7 +1,7 @@
-"""PyTorch tensors as Mooncake's objects: a header of 304 bytes, and then the elements in row order.
+"""Serializes PyTorch tensors as Mooncake does: a 304-byte header, then row-major elements.
 
-Programs see this layout, since the zero-copy calls take and fill buffers that have it. Only these
-calls import PyTorch. Threads: any.
+The layout is visible to programs, because the zero-copy calls read and fill buffers in this format.
+PyTorch is imported only when needed. Any thread may call these functions.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from typing import Any, Final
 from kvstore.errors import InvalidArgument
 
 DIMS_MAX: Final = 8
-# Magic, version, the header's size, dtype, dimensions, whole or shard, flags, and the offset and
-# size of the elements. Then the whole shape, this object's shape, and the axes of a shard.
+# The header starts with the magic, version, header size, dtype, ndim, shard marker and flags.
+# The header ends with the data offset, data size, global shape, local shape and shard axes.
 HEADER: Final = struct.Struct(f"<IHHiiIIQQ{DIMS_MAX}q{DIMS_MAX}q136x")
 MAGIC, VERSION = 0x4D4F4F4E, 1
-DTYPES: Final = (  # by their numbers in the header, each with the bytes of an element
+# Each entry is (name, bytes per element), and its index is the dtype number in the header.
+DTYPES: Final = (
     ("float32", 4),
     ("float64", 8),
     ("int8", 1),
@@ -42,7 +43,7 @@ _NUMBERS: Final = {f"torch.{name}": number for number, (name, _) in enumerate(DT
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """What a header says. The elements begin at `offset`, and end with the object."""
+    """A decoded tensor header. The elements run from `offset` to the end of the object."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -50,8 +51,10 @@ class Layout:
 
 
 def pieces_of(tensor: Any) -> list[Any]:
-    """The tensor's object as pieces for a put. Only a tensor that is on a GPU, or is not
-    contiguous, is copied for that. Raises InvalidArgument."""
+    """Returns the tensor's header and elements as buffers for a put.
+
+    The tensor is copied only if it is on a GPU or is not contiguous. Raises InvalidArgument.
+    """
     import torch
 
     if not isinstance(tensor, torch.Tensor):
@@ -72,7 +75,7 @@ def pieces_of(tensor: Any) -> list[Any]:
 
 
 def layout_of(memory: Any) -> Layout:
-    """Reads the header of a whole object. Raises InvalidArgument if that is no tensor."""
+    """Decodes the header of a complete object. Raises InvalidArgument if it is not a tensor."""
     if len(memory) >= HEADER.size:
         magic, version, size, dtype, ndim, _, _, offset, nbytes, *dims = HEADER.unpack_from(memory)
         known = (magic, version, size) == (MAGIC, VERSION, HEADER.size)
@@ -85,20 +88,20 @@ def layout_of(memory: Any) -> Layout:
 
 
 def tensor_in(memory: Any) -> Any:
-    """The tensor that shares this object's memory, and keeps it alive. Raises InvalidArgument."""
+    """Returns a tensor that shares `memory` and keeps it alive. Raises InvalidArgument."""
     import torch
 
     layout = layout_of(memory)
     dtype = getattr(torch, layout.dtype)
     if layout.offset == len(memory):
         return torch.empty(layout.shape, dtype=dtype)
-    shape = layout.shape or (1,)  # as Mooncake returns a scalar
+    shape = layout.shape or (1,)  # Mooncake returns a scalar with the shape (1,).
     return torch.frombuffer(memory, dtype=dtype, offset=layout.offset).reshape(shape)
 
 
 def memory_at(address: int, size: int) -> Any:
-    """A caller's buffer on the host. Raises InvalidArgument."""
+    """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"no buffer is at {address} with {size} bytes")
-    # A view of one array type, since ctypes would keep a type for each size.
+    # Slicing one huge array type keeps ctypes from caching a new type for every size.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

@@ -1,5 +1,7 @@
-"""Mooncake's upserts, on a store whose blocks are immutable. The core decides on the steps
-(cpp/client/upsert.h), and this file carries them out. Threads: any.
+"""Implements Mooncake's upserts on a store whose blocks are immutable.
+
+The protocol is in cpp/client/upsert.h, and this module does the I/O for its steps. Any thread may
+run an upsert.
 """
 
 from __future__ import annotations
@@ -18,13 +20,16 @@ from kvstore.integrations.mooncake.values import ReplicateConfig
 
 
 class Upserts:
-    """One client's."""
+    """Runs the upserts of one client."""
 
     def __init__(self, objects: Objects, connection: Connection) -> None:
         self._objects, self._timeout_ns = objects, int(connection.options.timeout_s * 1e9)
 
     def upsert(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
-        """Takes what `Objects.put` takes. Of a key that is named twice, the last value wins."""
+        """Inserts or replaces objects, with the same arguments as `Objects.put`.
+
+        If a key is listed twice, the last value wins.
+        """
         names = names_of(keys)
         if not self._objects.accepts(config, len(names)):
             return [codes.INVALID] * len(names)
@@ -37,7 +42,7 @@ class Upserts:
         return self._objects.batched(upsert_part, 0, len(names))
 
     def _upsert(self, blocks: dict[Key, Any], config: ReplicateConfig) -> dict[Key, int]:
-        """Raises KvstoreError."""
+        """Upserts one batch, and returns a status code for each key. Raises KvstoreError."""
         io = _UpsertIo(self._objects, blocks, config)
         if timed_out := _core.run_upsert(io, len(blocks), self._timeout_ns):
             self._objects.warnings.say("upsert", "the keys or the list of nodes kept changing")
@@ -55,7 +60,8 @@ class _UpsertIo:
         self.nodes = objects.nodes(config)
         self.names = self._left = list(blocks)
         self.results: dict[Key, int] = {}
-        self.reached: int | None = None  # This names the nodes that the last removal has reached.
+        # This id identifies the set of nodes that the last removal reached.
+        self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
 
     def look(self, items: list[int]) -> tuple[bool, bool, bool, bool]:

@@ -1,4 +1,4 @@
-"""The values of Mooncake's Python store API: codes, a put's configuration, buffers, replicas."""
+"""Defines the status codes and value types of Mooncake's Python store API."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOT_SUPPORTED: Final = -1012
 
 
 class SoftPinAction(enum.IntEnum):
-    """Whether a put gives its objects a soft pin."""
+    """Selects whether a put gives its objects a soft pin."""
 
     PRESERVE = 0
     ENABLE = 1
@@ -29,7 +29,7 @@ class SoftPinAction(enum.IntEnum):
 
 
 class ObjectDataType(enum.IntEnum):
-    """A label for what an object holds. kvstore treats all alike."""
+    """Labels an object's content. kvstore ignores the label."""
 
     UNKNOWN = 0
     KVCACHE = 1
@@ -44,7 +44,7 @@ class ObjectDataType(enum.IntEnum):
 
 
 class ReplicaStatus(enum.IntEnum):
-    """kvstore shows a replica only when it is complete."""
+    """Mooncake's replica states. kvstore only ever reports COMPLETE."""
 
     UNDEFINED = 0
     INITIALIZED = 1
@@ -56,14 +56,17 @@ class ReplicaStatus(enum.IntEnum):
 
 @dataclass(slots=True, kw_only=True)
 class ExistOptions:
-    """`prefetch_to_memory`: objects that are found on an SSD are promoted to DRAM."""
+    """Options of an existence check.
+
+    With `prefetch_to_memory`, objects that are found on an SSD are promoted to DRAM.
+    """
 
     prefetch_to_memory: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
 class ReplicateConfig:
-    """How a put stores its objects. docs/mooncake.md says what each field does here."""
+    """The options of a put. docs/mooncake.md describes each field's effect in kvstore."""
 
     replica_num: int = 1
     with_hard_pin: bool = False
@@ -84,7 +87,7 @@ class ReplicateConfig:
 
     @property
     def with_soft_pin(self) -> bool:
-        """What earlier releases of Mooncake have in place of `soft_pin_action`."""
+        """Exposes `soft_pin_action` as the boolean that earlier Mooncake releases use."""
         return self.soft_pin_action == SoftPinAction.ENABLE
 
     @with_soft_pin.setter
@@ -92,7 +95,7 @@ class ReplicateConfig:
         self.soft_pin_action = SoftPinAction.ENABLE if wanted else SoftPinAction.PRESERVE
 
     def fault(self, num_keys: int) -> str:
-        """Why a put of so many keys cannot follow it; empty if it can."""
+        """Returns why this configuration is invalid for `num_keys` keys, or "" if it is valid."""
         if self.replica_num < 1:
             return "replica_num must be at least 1"
         if self.nof_replica_num or self.dfs_replica_num:
@@ -105,7 +108,7 @@ class ReplicateConfig:
 
 
 class BufferHandle(bytearray):
-    """An object's bytes in this process. They live as long as the handle."""
+    """A local copy of an object's bytes, which stays valid for as long as the handle exists."""
 
     __slots__ = ()
 
@@ -118,7 +121,7 @@ class BufferHandle(bytearray):
 
 @dataclass(frozen=True, slots=True)
 class Descriptor:
-    """An object's bytes, and the address of the node that has them."""
+    """An object's size in bytes, and the address of the node that stores it."""
 
     size: int
     transport_endpoint: str
@@ -126,7 +129,7 @@ class Descriptor:
 
 @dataclass(frozen=True, slots=True)
 class MemoryDescriptor:
-    """Mooncake wraps a descriptor once more."""
+    """Wraps a `Descriptor`, to match the nesting in Mooncake's API."""
 
     buffer_descriptor: Descriptor
 
@@ -146,20 +149,21 @@ class ReplicaDescriptor:
         return self.on_ssd
 
     def is_disk_replica(self) -> bool:
-        return False  # Mooncake means a shared file system.
+        # In Mooncake, a disk replica is one on a shared file system, which kvstore does not use.
+        return False
 
     def get_memory_descriptor(self) -> MemoryDescriptor:
         return MemoryDescriptor(self.place)
 
 
 class MooncakeHostMemAllocator:
-    """Page-aligned memory, which lives until it is freed or the allocator goes."""
+    """Allocates page-aligned memory, valid until it is freed or the allocator is destroyed."""
 
     def __init__(self) -> None:
         self._regions: dict[int, mmap.mmap] = {}
 
     def alloc(self, size: int) -> int:
-        """Its address; 0 if the system has none."""
+        """Allocates `size` bytes and returns their address, or 0 if the allocation fails."""
         try:
             region = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
         except (OSError, OverflowError):
