@@ -1,7 +1,7 @@
-"""SGLang's HiCache keeps its pages in a store (docs/sglang.md).
+"""Lets SGLang's HiCache store its pages in kvstore (docs/sglang.md).
 
-internals.py has every name of SGLang that is not its storage interface. This file imports nothing
-of SGLang until the backend is asked for.
+All uses of SGLang beyond its storage interface are in internals.py. SGLang is not imported until
+the backend class is accessed.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""kvstore as a storage backend of SGLang's HiCache (docs/sglang.md).
+"""Implements a storage backend for SGLang's HiCache (docs/sglang.md).
 
     GPU ⇄ SGLang's host pool ⇄ store
 
-Every scheduler process has one backend. Pages go straight between the host pool and the store, a
-batch in one call. A store that is away misses, and SGLang computes. Threads: SGLang's for prefetch
-and for backup call at the same time, and its scheduler reads the statistics.
+Every scheduler process has one backend. Pages move directly between the host pool and the store,
+with one call per batch. If the store is unreachable, lookups miss and SGLang computes the KV.
+
+SGLang's prefetch and backup threads call the backend concurrently, and its scheduler thread reads
+the statistics.
 """
 
 from __future__ import annotations
@@ -37,19 +39,26 @@ from kvstore.integrations.sglang.weights import generation, identify
 from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
-_OF_SGLANG: Final = (  # It takes some of these out first, but not for the decode side's offloading.
+# The backend ignores the keys of the extra config that belong to SGLang itself.
+# SGLang usually strips some of its config keys, but not when a decode server offloads KV.
+_OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
     *("prefetch_timeout_base", "prefetch_timeout_per_ki_token"),
 )
 _CALL_BLOCKS_MAX: Final = 65536
-_SAMPLES_MAX: Final = 4096  # of batches, until the metrics collect them
+# At most this many per-batch samples are kept until SGLang collects the metrics.
+_SAMPLES_MAX: Final = 4096
 
 
 class KvstoreHiCache(HiCacheStorage):
-    """SGLang makes it from its configuration. Raises InvalidArgument and NodeRefused."""
+    """The storage backend, which SGLang constructs from its configuration.
 
-    rank_keyed_mha_drafts = True  # Every rank of an MLA model then saves its heads of a draft.
+    The constructor raises InvalidArgument or NodeRefused.
+    """
+
+    # This flag makes every rank of an MLA model save its own heads of the draft model's KV.
+    rank_keyed_mha_drafts = True
 
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
         self._config = storage_config
@@ -59,7 +68,8 @@ class KvstoreHiCache(HiCacheStorage):
             given, "--hicache-storage-backend-extra-config", ("model", "weights")
         )
         connection = options.connection()
-        extra["interface_v1"] = 1  # SGLang reads it next, and then passes addresses, not copies.
+        # This setting makes SGLang pass page addresses instead of copies of the pages.
+        extra["interface_v1"] = 1
         with guarded():
             model, weights = identify(options.text("weights"))
             self._generation = generation()
@@ -77,8 +87,10 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
-        self._whole = {"kv"}  # the pools that a hit needs whole, as transfers have shown so far
-        self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)  # pages, GiB/s
+        # `_whole` names the pools that are known so far to need every page for a hit.
+        self._whole = {"kv"}
+        # Each load or save sample is a pair of (pages, GiB/s).
+        self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
         self._saves: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
@@ -102,7 +114,8 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        if len(self._pools) > 1:  # An older plan would see each pool's puts as a prompt.
+        # Before wire version 4, adaptive eviction would treat each pool as a separate prompt.
+        if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
     def _stale(self) -> bool:
@@ -121,10 +134,10 @@ class KvstoreHiCache(HiCacheStorage):
         else:
             self._warnings.say(type(error).__name__, str(error))
 
-    # ---- the adaptive policy
+    # ---- reporting prompts to the adaptive eviction policy
 
     def _chains(self, extra_info: Any) -> Chains | None:
-        """None if this rank has nothing to tell the policy."""
+        """Returns the builder of a prompt's block names, or None if this rank reports no prompt."""
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
         whole = [pages for name, pages in self._pools.items() if name in self._whole]
@@ -137,7 +150,10 @@ class KvstoreHiCache(HiCacheStorage):
     def _name_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
     ) -> None:
-        """`tails` are the windows and states that a hit of `hits` pages loads."""
+        """Reports a looked-up prompt to the store's adaptive eviction policy.
+
+        `tails` lists the sliding-window and recurrent-state pages that a hit of `hits` pages loads.
+        """
         if keys and (chains := self._chains(extra_info)):
             head = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
             names = head + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
@@ -147,8 +163,12 @@ class KvstoreHiCache(HiCacheStorage):
                 )
 
     def _name_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
-        """A lookup names neither an answer's pages nor new windows and states. SGLang saves these
-        before the pages that lead to them, so they are named with their whole prefix."""
+        """Reports saved pages to the store's adaptive eviction policy.
+
+        Lookups do not cover generated pages, or new sliding windows and recurrent states. SGLang
+        saves windows and states before the preceding pages, so they are reported with their full
+        prefix.
+        """
         if keys and (chains := self._chains(extra_info)):
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
             names = chains.names([*prefix, *keys], tails)
@@ -174,21 +194,26 @@ class KvstoreHiCache(HiCacheStorage):
         if tails := [
             (self._pools[str(t.name)], t.keys) for t in transfers if t.keys and _window(t)
         ]:
-            self._name_save(tails[0][1], extra_info, tails)  # One call's pools have the same pages.
+            # All pools in one call have the same page keys, so the first pool's keys are enough.
+            self._name_save(tails[0][1], extra_info, tails)
         return {each.name: self._save_pool(each, extra_info) for each in transfers}
 
     def _save_pool(self, transfer: Any, extra_info: Any) -> list[bool]:
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # The policy decides only about chains. A window's chain begins with its last page.
+        # Adaptive eviction only handles chains, so a window is saved as one, newest page first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
     def _save(
         self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
     ) -> list[bool]:
-        """`prefix`: the pages before these; None if they are no chain."""
+        """Saves pages of one pool, and returns for each whether it is now stored.
+
+        `prefix` holds the hashes of the preceding pages, or is None if the pages do not form a
+        chain.
+        """
         if not keys or self._stale() or not pages.block_bytes:
             return [not pages.block_bytes] * len(keys or ())
         began = time.perf_counter()
@@ -211,7 +236,8 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        if not pages.block_bytes:  # Its pages are in other pools, which this call does not name.
+        # If the KV pool holds no bytes, the data is in other pools that this call cannot check.
+        if not pages.block_bytes:
             return 0
         self._name_lookup(keys, extra_info)
         if (held := self._held([pages], keys)) is None:
@@ -221,7 +247,7 @@ class KvstoreHiCache(HiCacheStorage):
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
     ) -> Any:
-        # A pool of block groups is a second form of the pages, on which no hit depends.
+        # BLOCK_GROUPS pools hold the same pages in a second form, so a hit never needs them.
         others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
@@ -230,8 +256,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # A pool without a hit is listed too. Otherwise SGLang would take another rank's word that
-        # the pages are stored, and with `buffer_only` never save them again.
+        # Pools with no hit are listed too, or SGLang would trust another rank's hit for them.
+        # In `buffer_only` mode, SGLang never saves a page again that it believes to be stored.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -243,8 +269,11 @@ class KvstoreHiCache(HiCacheStorage):
         return PoolTransferResult(hits, longest, by_all)
 
     def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
-        """Counts a lookup by each page's first block, and returns `hits`. All ranks make the same
-        lookup, so only the first counts it."""
+        """Records a lookup in the store's hit statistics, and returns `hits`.
+
+        Each page is counted by its first block. All ranks make the same lookup, so only the first
+        rank records it.
+        """
         config = self._config
         if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
             pages = next(each for each in pools if each.block_bytes)
@@ -254,7 +283,7 @@ class KvstoreHiCache(HiCacheStorage):
         return hits
 
     def _held(self, pools: list[Pages], keys: list[str]) -> list[npt.NDArray[np.bool_]] | None:
-        """For each pool, which of these pages the store has. None if it has not answered."""
+        """Returns for each pool which of the pages are stored, or None if that is unknown."""
         if not keys or self._stale() or not any(pages.block_bytes for pages in pools):
             return None
         names = [pages.names(keys) if pages.block_bytes else [] for pages in pools]
@@ -296,7 +325,8 @@ class KvstoreHiCache(HiCacheStorage):
         chain, skip = _chain(pages, prefix or (), keys)
         try:
             result = self._store.get(chain[skip:], pages.blocks(len(keys), indices))
-            if skip and result.blocks:  # Else this batch would be younger than the prompt's head.
+            # The prefix is touched too, so that it is not evicted before the pages after it.
+            if skip and result.blocks:
                 self._store.touch(chain[: skip + result.blocks])
         except KvstoreError as error:
             self._failed(error)
@@ -307,7 +337,7 @@ class KvstoreHiCache(HiCacheStorage):
         loaded: list[bool] = pages.whole(filled).tolist()
         return loaded
 
-    # ---- the rest
+    # ---- clearing, shutdown and statistics
 
     def clear(self) -> None:
         """Removes this model's pages, for all engines. Raises NodeUnavailable."""
@@ -333,24 +363,28 @@ class KvstoreHiCache(HiCacheStorage):
     def _by_copies(self, *_: Any, **__: Any) -> NoReturn:
         raise NotImplementedError("kvstore moves pages in place, by batch_get_v1 and batch_set_v1")
 
-    get = set = batch_get = batch_set = _by_copies  # SGLang's deprecated interface
+    # These methods are SGLang's deprecated interface, which copies pages.
+    get = set = batch_get = batch_set = _by_copies
 
 
 def _window(transfer: Any) -> int | None:
-    """The last pages of a prefix that this pool needs; None: all."""
+    """Returns how many trailing pages of a prefix the pool needs, or None if it needs all."""
     trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
     return max(1, len(transfer.keys or ())) if trailing else None
 
 
 def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
-    """None for windows and states, of which the tail is the useful part."""
+    """Returns the hashes of the pages that precede a batch.
+
+    Returns None for sliding-window and recurrent-state pools, where only the last pages matter.
+    """
     if transfer is not None and transfer.hit_policy != PoolHitPolicy.ALL_PAGES:
         return None
     return getattr(extra_info, "prefix_keys", None) or ()
 
 
 def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
-    """The names of a prefix's blocks and of these pages', and how many are the prefix's."""
+    """Returns the block names of `prefix` followed by `keys`, and the number of prefix blocks."""
     head = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
     return pages.names([*head, *keys]), len(head) * pages.split
 

@@ -1,8 +1,10 @@
-"""A prompt's blocks in all of SGLang's pools as one chain, for the adaptive policy. Pure values.
+"""Orders a prompt's blocks from all SGLang pools into one chain for adaptive eviction.
 
-Page by page, a chain has the blocks of each pool that a hit needs whole. The windows and states at
-a page follow that page. Ranks that share blocks have one chain, which the first of them names;
-other ranks each have their own.
+For each page, the chain lists the blocks of the pools that a hit needs in full. Sliding windows and
+recurrent states follow the page at which they end.
+
+Ranks that share blocks have one chain, which the first rank reports. Otherwise each rank has its
+own chain. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -12,11 +14,15 @@ from typing import TypeAlias
 
 from kvstore.integrations.sglang.pages import Pages
 
-Tail: TypeAlias = tuple[Pages, Sequence[str]]  # a pool of windows or states, and pages of it
+# A `Tail` is a sliding-window or recurrent-state pool, with the hashes of its trailing pages.
+Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 
 class Chains:
-    """`whole` are the pools of which a hit needs every page, beginning with the KV's."""
+    """Builds the block names of a prompt for one rank.
+
+    `whole` lists the pools from which a hit needs every page, starting with the KV pool.
+    """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
         self._shared = whole[0].replicated
@@ -29,8 +35,10 @@ class Chains:
         return pages.tags_of_ranks if self._shared else pages.tags
 
     def names(self, hashes: Sequence[str], tails: Iterable[Tail] = ()) -> list[str]:
-        """The blocks of these pages, and of the windows and states at their end. A window's oldest
-        page comes last, since the policy gives up a chain's end first."""
+        """Returns the block names of the pages, followed by those of the windows and states.
+
+        A window's oldest page comes last, because the end of a chain is evicted first.
+        """
         names = [f"{tag}:{page}" for page in hashes for tag in self._tags]
         for pages, last in tails:
             names += [f"{tag}:{page}" for page in reversed(last) for tag in self._tags_of(pages)]

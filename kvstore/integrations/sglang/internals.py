@@ -1,7 +1,7 @@
-"""Every name of SGLang that is not its storage interface, in our own terms.
+"""Wraps every use of SGLang that goes beyond its storage interface.
 
-No fact in here has a default, since each guards against wrong KV. Under `guarded`, a name that a
-release lacks refuses that release.
+The values read here prevent wrong KV from being served, so a missing one must not fall back to a
+default. Inside `guarded`, a missing name causes the SGLang release to be refused.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.integrations.sglang.versions import SGLANG, is_oldest
 
 
 def sglang_version() -> str:
-    """Of the SGLang in this process."""
+    """Returns the version of the SGLang that runs in this process."""
     import sglang
 
     return str(sglang.__version__)
@@ -27,7 +27,7 @@ def sglang_version() -> str:
 
 @contextlib.contextmanager
 def guarded() -> Iterator[None]:
-    """Raises InvalidArgument in place of the error that a missing name gives."""
+    """Turns a missing SGLang module or attribute into an InvalidArgument that names the release."""
     try:
         yield
     except (ImportError, AttributeError) as error:
@@ -40,18 +40,20 @@ def guarded() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """Where the server has its weights from, and the resolved settings that change their values."""
+    """The sources of the server's weights, and the resolved settings that affect their values."""
 
-    sources: list[tuple[str, str | None]]  # path and revision of the model, and of its draft
+    # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
+    sources: list[tuple[str, str | None]]
     download_dir: str | None
-    unread_because: str  # the argument by which it does not read these files; else empty
+    # If the server reads no weight files, this field names the flag that is responsible.
+    unread_because: str
     context_length: int | None
     load_format: str
-    settings: dict[str, str]  # by their flags
+    settings: dict[str, str]  # The keys are SGLang's command-line flags.
 
 
 def served_weights() -> Weights:
-    """As they are now."""
+    """Returns the server's current weight sources and settings."""
     from sglang.srt.runtime_context import get_model, get_spec
 
     model, draft = get_model(), get_spec()
@@ -66,7 +68,8 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        if model.kv_cache_dtype in ("bf16", "bfloat16"):  # A pool's tag has its element type.
+        # An explicit bf16 can count as "auto", since block names already cover the pool's dtype.
+        if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
     unread = "--weight-cache-mode client" if model.weight_cache_mode == "client" else ""
@@ -78,14 +81,14 @@ def served_weights() -> Weights:
 
 
 def weight_version() -> str:
-    """A trainer may change it while the server runs."""
+    """Returns SGLang's weight version, which a trainer may change while the server runs."""
     from sglang.srt.runtime_context import get_serving
 
     return str(get_serving().weight_version)
 
 
 def arguments() -> tuple[dict[str, object], dict[str, object]]:
-    """The server's arguments as they were given, and their defaults."""
+    """Returns the server's arguments as they were given, and their defaults."""
     import msgspec
     from sglang.srt.runtime_context import get_server_args
 
@@ -100,7 +103,7 @@ def arguments() -> tuple[dict[str, object], dict[str, object]]:
 
 
 def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
-    """The values of the declared environment variables that are not `known`, and their defaults."""
+    """Returns the values and defaults of SGLang's environment variables that are not in `known`."""
     from sglang.srt.environ import EnvField, Envs
 
     fields = {
@@ -117,15 +120,18 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
 
 
 def model_fields() -> dict[str, Any]:
-    """The configuration of the served model."""
+    """Returns the Hugging Face configuration of the served model as a dict."""
     from sglang.srt.runtime_context import process_model_config
 
     return dict(process_model_config().hf_config.to_dict())
 
 
 def _sparse_top_k() -> int:
-    """How many tokens sparse attention picks, or 0 without it. Up to that length dense attention
-    computes the same, so SGLang makes it the threshold between the two."""
+    """Returns how many tokens sparse attention selects, or 0 for a model without it.
+
+    Dense attention gives the same result up to that length, so SGLang uses it as the threshold for
+    switching between the two.
+    """
     from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
     from sglang.srt.runtime_context import process_model_config
 
@@ -137,11 +143,11 @@ def _sparse_top_k() -> int:
 
 
 def updates() -> int:
-    """How many steps of weight updates this process has begun since the first call.
+    """Returns how many weight-update calls SGLang has begun since this function first ran.
 
-    SGLang tells a storage backend nothing of them, and goes on asking it for the same pages. So the
-    methods are wrapped through which it loads weights, and those between which a trainer writes
-    them in place. The scheduler's own begin and end are bound before a backend is attached.
+    SGLang does not notify storage backends of updates, so this wraps the method that loads weights
+    and the model runner's methods that begin and end an in-place update. The scheduler's own begin
+    and end methods cannot be wrapped, because they are bound before a backend is attached.
     """
     from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
@@ -168,9 +174,11 @@ def _calls(owner: type, name: str) -> int:
 
 
 def lora_facts() -> list[str]:
-    """SGLang's hash knows the adapters of --lora-paths by name and path, which a retrained one
-    keeps. So the bytes that it has loaded for them count. One that it loads later, also one of
-    these again, gets a random id, and so shares nothing."""
+    """Returns the ids and content digests of the --lora-paths adapters, for the namespace.
+
+    SGLang's page hash covers only their names and paths, which retraining does not change. An
+    adapter that is loaded or reloaded later gets a random id, so it never shares pages.
+    """
     from sglang.srt.runtime_context import get_lora
 
     settings = get_lora()
@@ -178,7 +186,8 @@ def lora_facts() -> list[str]:
         return []
     from sglang.srt.lora.lora_manager import LoRAManager
 
-    # SGLang gives a backend no way to its model runner, and freezes its objects after the start.
+    # A backend has no reference to the model runner, so the LoRA managers are found through gc.
+    # SGLang freezes its objects after startup, which hides them from `gc.get_objects`.
     frozen = gc.get_freeze_count()
     gc.unfreeze()
     managers = [each for each in gc.get_objects() if issubclass(type(each), LoRAManager)]
@@ -214,7 +223,10 @@ def _digest(adapter: Any) -> str:
 
 
 def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> None:
-    """Wraps the calls that attach a backend and make it. Each hook gets SGLang's function first."""
+    """Installs hooks around SGLang's functions that attach and create a storage backend.
+
+    Each hook receives the original function as its first argument.
+    """
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     for target, hook in (
@@ -225,7 +237,7 @@ def hook_attachment(attach: Callable[..., None], create: Callable[..., Any]) -> 
 
 
 def dcp_size() -> int:
-    """The number of ranks among which decode context parallelism divides a page's tokens."""
+    """Returns the number of ranks among which decode context parallelism splits a page."""
     from sglang.srt.runtime_context import get_parallel
 
     return int(get_parallel().attn_dcp_size)
@@ -236,22 +248,22 @@ def dcp_size() -> int:
 
 @dataclass(frozen=True, slots=True)
 class PoolFacts:
-    """What a page's bytes depend on beside the pool's sizes."""
+    """The properties of a host pool, other than its sizes, that determine a page's bytes."""
 
-    formats: tuple[object, ...]  # Their text is part of the keys.
-    page_tokens: int  # the slots that one key covers, over all ranks
-    replicated: bool  # Tensor-parallel ranks that have the same tokens hold the same bytes.
-    splits_tokens: bool  # among the ranks of decode context parallelism
-    splits_layers: bool  # among the context-parallel ranks
+    formats: tuple[object, ...]  # The `repr` of these values is hashed into the block names.
+    page_tokens: int  # One page key covers this many token slots, summed over all ranks.
+    replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
+    splits_tokens: bool  # If true, decode context parallelism splits the tokens among ranks.
+    splits_layers: bool  # If true, context parallelism splits the layers among ranks.
 
 
 def cached_tokens(pool: Any) -> int:
-    """What SGLang itself holds: its host pool, or the GPU's where the former is only a buffer."""
+    """Returns how many tokens SGLang caches itself: the larger of its host and GPU pools."""
     return int(max(pool.size, getattr(pool, "device_capacity_tokens", 0)))
 
 
 def pool_facts(pool: Any, config: Any) -> PoolFacts:
-    """`config` is SGLang's HiCacheStorageConfig. Raises InvalidArgument."""
+    """Inspects a host pool. `config` is SGLang's HiCacheStorageConfig. Raises InvalidArgument."""
     from sglang.srt.mem_cache.pool_host.dsa import DSAIndexerPoolHost
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKOnlyPoolHost, MHATokenToKVPoolHost
@@ -259,13 +271,13 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """That kind of pool must have it, and the others may."""
+        """Reads a pool attribute that is required for the type `kind` and optional otherwise."""
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     oldest = is_oldest(sglang_version())
-    # From 1.0 on an MLA model's pages may hold a draft's heads too, which differ among the ranks.
+    # Since SGLang 1.0, MLA pages may also hold a draft model's heads, which differ between ranks.
     replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)
@@ -289,7 +301,7 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
 
 
 def storage_metrics() -> Any:
-    """An empty one of SGLang's."""
+    """Returns an empty instance of SGLang's `StorageMetrics`."""
     from sglang.srt.observability.metrics_collector import StorageMetrics
 
     return StorageMetrics()

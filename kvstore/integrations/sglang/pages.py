@@ -1,8 +1,8 @@
-"""The pages of SGLang's host pools as blocks, and the prefixes that several pools can restore.
+"""Maps the pages of SGLang's host pools to blocks, and finds the prefixes a pool can restore.
 
-A block's name is its pool's tag and SGLang's hash of the page. The tag covers all that the page's
-bytes depend on in this process: pool, layout, dtype, sizes, layers, and the rank's shard.
-Threads: any.
+A block's name is its pool's tag plus SGLang's page hash. The tag is a hash of everything in this
+process that determines the page's bytes: pool, layout, dtype, sizes, layers and the rank's shard.
+Any thread may use this module.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ TAG_DIGITS: Final = 24
 
 
 class Pages:
-    """Of one host pool. `config`: SGLang's HiCacheStorageConfig. `split`: the blocks that a page
-    is cut into by its heads, so that engines of other tensor-parallel sizes find them. Raises
+    """Maps the pages of one host pool to block names and memory.
+
+    `config` is SGLang's HiCacheStorageConfig. Each page is divided by heads into `split` blocks, so
+    that engines with other tensor-parallel sizes can share them. The constructor raises
     InvalidArgument.
     """
 
@@ -38,10 +40,10 @@ class Pages:
                 f"SGLang's host pool {name} ({type(pool).__name__}) does not say where its pages "
                 f"are: {error}"
             ) from error
-        self._num_pieces = len(sizes) // split  # of a block
+        self._num_pieces = len(sizes) // split  # Each block consists of this many memory ranges.
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
-        # Context-parallel ranks have the same latents unless they split the layers or the tokens.
+        # Context-parallel ranks hold the same MLA latents unless they split layers or tokens.
         alike = facts.replicated and config.dcp_size == 1 and not facts.splits_layers
         context_shard = None if alike else (config.attn_cp_rank, config.attn_cp_size)
         form = (
@@ -68,15 +70,17 @@ class Pages:
             meta = self._pool.get_split_heads_page_buffer_meta(indices, self.split)
         else:
             meta = self._pool.get_page_buffer_meta(indices)
-        return meta or ([], [])  # A pool that only numbers pages has none.
+        return meta or ([], [])  # A pool that only assigns page numbers has no memory ranges.
 
     def _view(self) -> npt.NDArray[np.uint8] | None:
-        """A `layer_first` pool with the axes page, layer, K | V, byte; None if it is not like that.
+        """Returns a `layer_first` pool as an array with the axes (page, layer, K or V, byte).
 
-        Such a pool takes half as long to list its pages' pieces as the store takes to copy them.
+        Returns None if the memory has a different layout. The view avoids asking the pool for each
+        page's memory ranges, which takes half as long as copying the pages.
         """
         memory = getattr(self._pool, "kv_buffer", None)
-        if not isinstance(memory, torch.Tensor) or memory.ndim not in (4, 5):  # MLA, or K and V
+        # An MLA buffer has 4 dimensions, and a buffer with separate K and V has 5.
+        if not isinstance(memory, torch.Tensor) or memory.ndim not in (4, 5):
             return None
         if not memory.is_contiguous() or memory.shape[-3] % self.page_tokens:
             return None
@@ -84,7 +88,8 @@ class Pages:
         halves = memory.shape[0] if memory.ndim == 5 else 1
         view = memory.view(torch.uint8).numpy().reshape(halves, memory.shape[-4], num_pages, -1)
         view = view.transpose(2, 1, 0, 3)
-        for page in (0, num_pages - 1):  # The pool's own word decides.
+        # The view is used only if it matches the addresses that the pool itself reports.
+        for page in (0, num_pages - 1):
             ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
             told = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
             if ours != list(zip(*told, strict=True)):
@@ -92,11 +97,11 @@ class Pages:
         return np.asarray(view)
 
     def names(self, hashes: Sequence[str]) -> list[str]:
-        """Of the blocks of these pages, in order."""
+        """Returns the block names for the given page hashes, in order."""
         return [f"{tag}:{page}" for page in hashes for tag in self.tags]
 
     def blocks(self, num_pages: int, indices: Any) -> list[Any]:
-        """The memory of those blocks. `indices`: the pool's slot of each token."""
+        """Returns the memory of each block of the pages. `indices` holds each token's pool slot."""
         if len(indices) != num_pages * self.page_tokens:
             raise InvalidArgument(
                 f"{len(indices)} slots for {num_pages} pages of {self.page_tokens} tokens"
@@ -109,13 +114,16 @@ class Pages:
         return [pieces[first : first + step] for first in range(0, len(pieces), step)]
 
     def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """For each page, whether all its blocks have the flag."""
+        """Returns for each page whether the flag is set for all of its blocks."""
         return np.asarray(flags.reshape(-1, self.split).all(axis=1))
 
 
 def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:
-    """Item i: whether a pool can restore the first i + 1 pages, of which it holds `held`. It needs
-    the last `window` of them, or all if that is None."""
+    """Returns an array whose item i says whether a pool can restore the first i + 1 pages.
+
+    `held` marks the stored pages. A prefix needs its last `window` pages, or all of its pages if
+    `window` is None.
+    """
     ends = np.arange(1, len(held) + 1)
     last_gap = np.maximum.accumulate(np.where(held, 0, ends))
     return np.asarray((last_gap == 0) | (ends - last_gap >= (window or len(held) + 1)))

@@ -1,8 +1,8 @@
-"""A plugin of SGLang that lets the backend attach under decode context parallelism (DCP).
+"""An SGLang plugin that lets the backend attach under decode context parallelism (DCP).
 
-With DCP, SGLang takes only the backends "file" and "mooncake", by name. The latter gets the same
-calls as ours. So the controller sees that name while it attaches kvstore, and makes all its other
-checks. Nothing changes for another backend, or without DCP.
+With DCP, SGLang accepts only backends named "file" or "mooncake". kvstore handles the same calls as
+"mooncake", so it uses that name while it is being attached. SGLang's other checks still run. Other
+backends, and servers without DCP, are not affected.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ _renamed: Final = ContextVar("kvstore_renamed", default=False)
 
 
 def register() -> None:
-    """SGLang calls it in each of its processes, also where nobody uses kvstore. An untested
-    release is left alone, and so refuses the backend under DCP."""
+    """Installs the hooks. SGLang calls this in every process, even if kvstore is not used.
+
+    An untested SGLang release is not patched, and therefore refuses the backend under DCP.
+    """
     if minor_of(sglang_version()) == SGLANG.newest:
         hook_attachment(_attach, _create)
 

@@ -1,7 +1,8 @@
-"""Each argument of the tested SGLang servers, by what it does to the KV.
+"""Classifies every server argument of the tested SGLang releases by its effect on the KV.
 
-One that is neither keyed nor neutral enters the namespace unless it has its default, so an unknown
-one does too. A test fails on an argument that none of the three lists has.
+An argument that is in neither KEYED nor NEUTRAL, including an unknown one, is hashed into the
+namespace unless it has its default value. A test fails if an argument is missing from all of KEYED,
+NEUTRAL and SEPARATING.
 """
 
 from __future__ import annotations
@@ -18,22 +19,25 @@ _ACTIVATION_DTYPES: Final = (
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
-    """The separating arguments that have one of their usual values, which leave the KV alone."""
+    """Returns the arguments in SEPARATING whose current values do not affect the KV."""
     loader = values.get("model_loader_extra_config") or {}
     loader = json.loads(loader) if isinstance(loader, str) else loader
     neutral = {
         "model_loader_extra_config": set(loader) <= {"enable_multithread_load", "num_threads"},
         "ep_dispatch_algorithm": values.get("ep_dispatch_algorithm") in ("static", "dynamic", "lp"),
         "model_impl": str(values.get("model_impl")).lower() in ("auto", "sglang"),
-        "load_format": values.get("load_format") not in ("bitsandbytes", "flash_rl"),  # quantisers
+        # The load formats "bitsandbytes" and "flash_rl" quantise the weights.
+        "load_format": values.get("load_format") not in ("bitsandbytes", "flash_rl"),
     }
     for name in _ACTIVATION_DTYPES:
         neutral[name] = values.get(name) in ("auto", "bf16")
     for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
-        neutral[name] = values.get(name) != "flashmla_sparse_q8"  # It casts queries and KV to FP8.
-    draft = "speculative_enable_w4a4_mxfp4_megamoe"  # If it is unset, a draft follows its target.
+        # The backend "flashmla_sparse_q8" casts queries and KV to FP8.
+        neutral[name] = values.get(name) != "flashmla_sparse_q8"
+    # If this flag is unset, the draft model uses the target model's setting.
+    draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
-    # The experts that are not on the GPU take their weights from that path.
+    # The number of GPU experts matters only if the others load weights from `kt_weight_path`.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
@@ -41,9 +45,9 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
 def separating_by_model(
     values: Mapping[str, Any], model: Callable[[], Mapping[str, Any]]
 ) -> set[str]:
-    """The neutral arguments that are given, and change the KV of a model with these fields."""
+    """Returns the arguments in NEUTRAL that are set and do affect this particular model's KV."""
     found = set()
-    # In Gemma, only some backends, such as Triton, let an image's tokens see the later ones.
+    # In Gemma, only some backends, such as Triton, let image tokens attend to later tokens.
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
@@ -57,7 +61,7 @@ def _names(*texts: str) -> frozenset[str]:
     return frozenset(" ".join(texts).split())
 
 
-# The fingerprint of the weights or the tag of a pool covers their effect.
+# The effect of these arguments is already covered by the weight fingerprint or the block names.
 KEYED: Final = _names("""
     attn_cp_size attn_dp_size c128_page_size context_length dcp_size disable_hybrid_swa_memory
     dtype enable_dp_attention enable_dsa_cache_layer_split hicache_mem_layout
@@ -67,9 +71,9 @@ KEYED: Final = _names("""
     weight_version
 """)
 
-# They may change the KV by more than rounding does.
-# `enforce_shared_experts_fusion` lets Quark quantise a shared expert that the checkpoint spares,
-# and `enable_waterfill` turns it on.
+# Servers must agree on these arguments to share KV, since they may change it beyond rounding.
+# `enforce_shared_experts_fusion` lets Quark quantise a shared expert that is stored unquantised.
+# `enable_waterfill` is listed because it turns on `enforce_shared_experts_fusion`.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
     decrypted_draft_config_file deepep_dispatcher_output_dtype disable_fast_image_processor
@@ -97,9 +101,9 @@ SEPARATING: Final = _names("""
     uocr_max_page_tokens
 """)
 
-# They take no part in computing KV.
+# These arguments play no part in computing KV.
 _INERT: Final = _names(
-    # These place, connect and watch processes.
+    # These arguments control the placement, networking and monitoring of processes.
     """
     base_gpu_id custom_sigquit_handler dist_init_addr dist_timeout
     enable_dp_attention_local_control_broadcast enable_p2p_check gated_launch_port
@@ -107,8 +111,7 @@ _INERT: Final = _names(
     node_rank numa_node pre_warm_nccl sleep_on_idle soft_watchdog_timeout use_ray
     watchdog_timeout
     """,
-    # These belong to the front end. What they do to a prompt shows in its tokens, which a page's
-    # hash covers.
+    # These front-end arguments affect a prompt only through its tokens, which page hashes cover.
     """
     admin_api_key allow_auto_truncate api_key asr_max_buffer_seconds asr_max_concurrent_sessions
     batch_notify_size chat_template checkpoint_prepare_on_startup completion_template
@@ -128,7 +131,7 @@ _INERT: Final = _names(
     strip_thinking_cache tokenizer_backend tokenizer_worker_num tool_call_parser tool_server
     trust_request_chat_template warmups
     """,
-    # These admit, fetch, carry and cache media. Those that transform media separate.
+    # These arguments control how media are fetched and cached, but do not transform them.
     """
     allow_local_media_files allow_private_media_hosts allowed_local_media_paths
     allowed_media_domains enable_broadcast_mm_inputs_process enable_mm_global_cache
@@ -136,7 +139,7 @@ _INERT: Final = _names(
     media_url_timeout mm_feature_transport mm_global_cache_backend mm_io_worker_num
     mm_preprocess_cache_size_mb mm_processor_worker_num
     """,
-    # These log, measure, check or copy out what is computed anyway.
+    # These arguments control logging, metrics, checks and the export of computed results.
     """
     aux_hidden_state_capture bucket_e2e_request_latency bucket_inter_token_latency
     bucket_time_to_first_token crash_dump_folder debug_tensor_dump_layers
@@ -157,7 +160,7 @@ _INERT: Final = _names(
     tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
     uvicorn_access_log_exclude_prefixes
     """,
-    # These act after the last layer: on logits, on pooling, or on the choice of a token.
+    # These arguments act after the last layer, on logits, pooling or sampling.
     """
     disable_normalize_embedding disable_outlines_disk_cache enable_custom_logit_processor
     enable_dp_lm_head enable_fp32_lm_head enable_tp_lm_head_all_to_all enable_watermark
@@ -168,7 +171,7 @@ _INERT: Final = _names(
     watermark_max_probability watermark_mixing_probability watermark_ngram_len
     watermark_num_candidates watermark_skip_first_ngram_calls
     """,
-    # These decide when and where a request runs, and how many slots the pools have.
+    # These arguments control request scheduling and the sizes of the memory pools.
     """
     _max_running_requests_explicitly_set _swa_full_tokens_ratio_explicitly_set
     abort_on_priority_when_disabled default_priority_value disable_overlap_schedule
@@ -187,7 +190,7 @@ _INERT: Final = _names(
     schedule_low_priority_values_first schedule_policy scheduler_recv_interval
     shortest_prefill_aging_factor swa_full_tokens_ratio swa_prefix_tails uniboost_gamma
     """,
-    # These decide which finished pages are kept, where, and how they are copied.
+    # These arguments control which computed pages are cached, where, and how they are copied.
     """
     _radix_eviction_policy_explicitly_set disable_radix_cache enable_flexkv
     enable_hierarchical_cache enable_linker_mla_dedup enable_lmcache enable_session_radix_cache
@@ -199,7 +202,7 @@ _INERT: Final = _names(
     radix_eviction_policy_config unified_cache_external_linker_backend
     unified_cache_external_linker_config
     """,
-    # These divide a request's phases among servers or streams, and carry the results across.
+    # These arguments control how a request's phases are split across servers or CUDA streams.
     """
     decoupled_spec_bind_endpoint decoupled_spec_connect_endpoints decoupled_spec_rank
     decoupled_spec_role disaggregation_bootstrap_port disaggregation_decode_allocation_policy
@@ -213,8 +216,8 @@ _INERT: Final = _names(
     encoder_bootstrap_port encoder_register_urls encoder_transfer_backend encoder_urls
     num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
     """,
-    # These fetch, verify or export the weights. Those of a cache daemon's client or of a remote
-    # instance are refused unless the user names them.
+    # These arguments control how weights are fetched, verified or exported.
+    # Weights from a cache daemon or remote instance are refused unless "weights" names them.
     """
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
     engine_info_bootstrap_port model_checksum modelexpress_config modelopt_checkpoint_save_path
@@ -229,9 +232,10 @@ _INERT: Final = _names(
     """,
 )
 
-# Code that computes KV depends on them. The reasons come from SGLang's source, not from tests.
+# These arguments influence how KV is computed, but change it by rounding at most.
+# The reason given for each group comes from reading SGLang's source, not from tests.
 _REASONED: Final = _names(
-    # These say where weights and lookup tables are kept until a layer needs them.
+    # These arguments control where weights and lookup tables are kept until a layer needs them.
     """
     cpu_offload_gb dense_dwdp_size dwdp_size enable_draft_weights_cpu_backup enable_hi_engram
     enable_memory_saver enable_paged_experts enable_weights_cpu_backup engram_config
@@ -239,13 +243,13 @@ _REASONED: Final = _names(
     paged_experts_enable_disk paged_experts_host_memory_gb paged_experts_num_resident
     ple_offload_backend ple_offload_dir ple_offload_embedding shared_experts_dwdp_size
     """,
-    # These cut the same tokens into other batches, or attend to a prefix in pieces.
+    # These arguments only change how tokens are batched, or split attention into chunks.
     """
     chunked_prefill_size disable_chunked_prefix_cache enable_dynamic_chunking enable_mixed_chunk
     enable_single_batch_overlap enable_two_batch_overlap max_prefill_tokens
     tbo_token_distribution_threshold
     """,
-    # A graph replays the model's kernels, and the compiler fuses them.
+    # CUDA graphs only replay the model's kernels, and torch.compile only fuses them.
     """
     cuda_graph_backend_decode cuda_graph_backend_prefill cuda_graph_bs_decode
     cuda_graph_bs_prefill cuda_graph_config cuda_graph_max_bs_decode cuda_graph_max_bs_prefill
@@ -255,7 +259,7 @@ _REASONED: Final = _names(
     enable_cudagraph_gc enable_profile_cuda_graph enable_torch_compile
     enable_torch_compile_debug_mode torch_compile_max_bs
     """,
-    # These choose how the ranks add up their results, which changes the order of a sum.
+    # These arguments select the all-reduce implementation, which only reorders a sum.
     """
     boundary_reduction disable_aiter_allreduce_fusion_in_decode
     disable_aiter_allreduce_fusion_in_prefill disable_custom_all_reduce
@@ -263,15 +267,14 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # These divide one computation among ranks. A pool's tag has the shard that a rank keeps.
+    # These arguments split a computation among ranks, and block names cover each rank's shard.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
     enable_layernorm_sp enable_prefill_cp enable_shared_experts_attn_tp layernorm_sp_min_tokens
     moe_dense_tp_size moe_dp_size shared_experts_tp_size
     """,
-    # These choose, fuse or tile the kernels of one computation, or set the precision of its
-    # intermediate results.
+    # These arguments select, fuse or tile kernels, or set the precision of intermediate results.
     """
     bf16_gemm_backend disable_flashinfer_autotune dsa_paged_mqa_logits_backend dsa_topk_backend
     dsa_triton_union enable_amd_monokernel enable_dsa_fused_indexer
@@ -282,19 +285,20 @@ _REASONED: Final = _names(
     mm_enable_dp_encoder triton_attention_num_kv_splits triton_attention_reduce_in_fp32
     triton_attention_split_tile_size
     """,
-    # These choose the attention's kernel. Where one needs another pool, dtype or row width, the tag
-    # has that. `separating_by_model` has the exception.
+    # These arguments select the attention kernel.
+    # If a kernel needs a different pool, dtype or row width, the block names reflect that.
+    # `separating_by_model` handles Gemma with images, where the kernel does change the KV.
     """
     attention_backend decode_attention_backend device dsa_decode_backend
     prefill_attention_backend
     """,
-    # These choose kernels for the checkpoint's weights. With quantised ones the kernels differ in
-    # precision, as do those that SGLang itself picks on different GPUs.
+    # These arguments select the GEMM and MoE kernels for the checkpoint's weights.
+    # Quantised kernels differ in precision, but so do SGLang's defaults on different GPUs.
     """
     _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
     fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
     """,
-    # These place experts, bring tokens to them and add up their outputs. The router's choice stays.
+    # These arguments control expert placement and dispatch, but not which experts are chosen.
     """
     deepep_config deepep_mode deepep_v2_mode disable_flashinfer_cutlass_moe_fp4_allgather
     disable_shared_experts_fusion elastic_ep_backend elastic_ep_initial_size
@@ -304,32 +308,32 @@ _REASONED: Final = _names(
     eplb_min_rebalancing_utilization_threshold eplb_rebalance_layers_per_chunk
     eplb_rebalance_num_iterations init_expert_location max_ep_size
     """,
-    # These count the threads of the experts that KTransformers runs on the CPU.
+    # These arguments set the thread counts for experts that KTransformers runs on the CPU.
     "kt_cpuinfer kt_threadpool_count",
-    # These decide at which tokens a recurrent state is saved, and how it is rounded.
+    # These arguments control at which tokens a recurrent state is saved, and how it is rounded.
     """
     decode_state_free_radix_default disable_mamba_decode_tracking
     enable_mamba_cache_stochastic_rounding hybrid_cache_checkpoints_level
     mamba_cache_philox_rounds mamba_max_states_per_path mamba_radix_cache_strategy
     mamba_track_interval uses_mamba_radix_cache
     """,
-    # ReplaySSM buffers the inputs of some steps, and applies the same recurrence later.
+    # ReplaySSM only buffers the inputs of some steps, and applies the same recurrence later.
     "enable_linear_replayssm enable_linear_replayssm_spec linear_replayssm_cache_len",
-    # These size and fill the adapters' slots, and choose the kernel for their product.
+    # These arguments control the LoRA adapter slots, and select the LoRA kernel.
     """
     device_lora_eviction_policy enable_lora enable_lora_overlap_loading lora_backend
     lora_drain_wait_threshold lora_eviction_policy lora_strict_loading lora_use_virtual_experts
     max_device_loras max_host_loras max_loaded_loras max_lora_chunk_size max_lora_rank
     max_loras_per_batch
     """,
-    # These decide whether a server builds the encoder or the language model. Text needs no encoder.
+    # These arguments turn the encoder or language model off, which does not change text KV.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
-    # A tokenizer shows in the tokens. `separating_by_model` has the exception.
+    # The tokenizer only affects token ids, except in Engram models (see `separating_by_model`).
     "tokenizer_mode tokenizer_path",
-    # This permits the checkpoint's own code. `model_impl` chooses the model's implementation.
+    # This flag only permits the checkpoint's code, while `model_impl` selects the implementation.
     "trust_remote_code",
-    # These shape a draft's proposals, and how they are verified. The target model computes its own
-    # KV for each token that it accepts.
+    # These arguments control how draft tokens are proposed and verified.
+    # The target model computes its own KV for every draft token that it accepts.
     """
     _speculative_draft_quantization_explicitly_set
     _speculative_moe_runner_backend_explicitly_set speculative_accept_threshold_acc

@@ -1,7 +1,7 @@
-"""Each environment variable that the tested SGLang servers declare, by what it does to the KV.
+"""Classifies the environment variables of the tested SGLang releases by their effect on the KV.
 
-One that is not neutral enters the namespace unless it has its default, so an unknown one does too.
-A test fails on a variable that neither list has.
+A variable that is not in NEUTRAL, including an unknown one, is hashed into the namespace unless it
+has its default value. A test fails if a declared variable is in neither list.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ from typing import Final
 
 from kvstore.integrations.releases import variable_names
 
-# They simulate or perturb, load other code, quantise anew, skip attention, reorder a page, change
-# the input, or promise results that others' KV would break.
+# Servers must agree on these variables to share KV.
+# A variable is listed if it simulates or perturbs results, loads other code, or requantises.
+# A variable is also listed if it skips attention, reorders a page, or changes the input.
+# Deterministic inference is listed because KV from other servers would break its guarantee.
 SEPARATING: Final = variable_names(
     "SGLANG_",
     """
@@ -49,8 +51,8 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# Paths, addresses, logs, limits, scheduling, and the choice among kernels for one computation.
-# The NVFP4 dispatch only moves a quantisation that the checkpoint asks for.
+# These variables only set paths, addresses, logging, limits, scheduling or equivalent kernels.
+# NVFP4 dispatch is harmless, since it only moves a quantisation that the checkpoint requires.
 NEUTRAL: Final = variable_names(
     "SGLANG_",
     """

@@ -1,4 +1,7 @@
-"""The releases of SGLang that the backend accepts. Before 1.0 the third number names a release."""
+"""Defines which SGLang releases the backend accepts.
+
+Before SGLang 1.0, each patch version counts as a separate release.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import Final
 
 from kvstore.integrations.releases import Releases, minor_of
 
-_OLDEST: Final = (0, 5, 23)  # It keeps the namespace that it had in kvstore 0.3.0.
+_OLDEST: Final = (0, 5, 23)  # This SGLang release keeps its namespace from kvstore 0.3.0.
 
 
 def _numbers(version: str) -> tuple[int, ...]:
@@ -15,7 +18,7 @@ def _numbers(version: str) -> tuple[int, ...]:
 
 
 def is_oldest(version: str) -> bool:
-    """Whether it is the oldest tested release."""
+    """Returns whether `version` is exactly the oldest tested SGLang release."""
     return _numbers(version) == _OLDEST and ".dev" not in version
 
 

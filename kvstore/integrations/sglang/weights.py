@@ -1,4 +1,4 @@
-"""What SGLang's KV depends on beside its tokens: the weights, the release and the settings."""
+"""Fingerprints the weights, release and settings on which SGLang's KV depends."""
 
 from __future__ import annotations
 
@@ -31,12 +31,16 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-_updates_by_name: dict[str, int] = {}  # how many updates had begun when a name was first given
+# For each value of the "weights" option, this dict holds the update count at its first use.
+_updates_by_name: dict[str, int] = {}
 
 
 def identify(named: str) -> tuple[str, Identity]:
-    """The model's name, and a fingerprint of its weights, which are `named` unless that is empty.
-    It covers the release and the settings too. Raises InvalidArgument."""
+    """Returns the model's name and a fingerprint of its weights, SGLang's release and settings.
+
+    If `named` is not empty, it identifies the weights in place of their files. Raises
+    InvalidArgument.
+    """
     of_server, weights = _of_server(), served_weights()
     more, details = list(weights.settings.items()), dict[str, str]()
     if named and _updates_by_name.setdefault(named, updates()) != updates():
@@ -54,7 +58,7 @@ def identify(named: str) -> tuple[str, Identity]:
         for role, (path, revision) in zip(roles, weights.sources, strict=False):
             files, config = _of_files(_folder(path, revision, weights.download_dir), weights)
             more += [(f"{role}'s files", files.fingerprint), (f"{role}'s config.json", config)]
-            # LongRoPE chooses its factors by the context's length.
+            # LongRoPE's scaling factors depend on the context length.
             length = weights.context_length if "longrope" in config else ""
             more.append((f"{role}'s context length", str(length)))
             details |= {f"{name} of {role}": text for name, text in files.facts.items()}
@@ -64,7 +68,7 @@ def identify(named: str) -> tuple[str, Identity]:
 
 
 def generation() -> tuple[int, str]:
-    """It changes whenever the weights may have."""
+    """Returns a value that changes whenever the weights may have changed."""
     return updates(), weight_version()
 
 
@@ -77,7 +81,7 @@ def _of_server() -> list[tuple[str, str]]:
     neutral = NEUTRAL - separating_by_model(values, model_fields)
     settings = unknown_settings(values, defaults, known=KEYED | neutral | neutral_by_value(values))
     settings += unknown_settings(*variables(NEUTRAL_VARIABLES), known=())
-    if settings:  # A value is not logged, since it may be a secret.
+    if settings:  # Only the names are logged, because a value may be a secret.
         names = ", ".join(each.partition("=")[0] for each in settings)
         _log.warning("kvstore shares pages only with servers that agree in %s", names)
     release = [("SGLang's release", fact) for fact in SGLANG.namespace_facts(version)]
@@ -85,7 +89,7 @@ def _of_server() -> list[tuple[str, str]]:
 
 
 def _of_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
-    """The weight files, and the text of the configuration."""
+    """Returns the fingerprint of the weight files, and the text of config.json."""
     load_format = None if SGLANG.is_literal(sglang_version()) else weights.load_format
     try:
         return identity_of(folder, (), load_format), (folder / "config.json").read_text()
@@ -94,14 +98,14 @@ def _of_files(folder: Path, weights: Weights) -> tuple[Identity, str]:
 
 
 def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
-    """Where SGLang has the files. Nothing is downloaded."""
+    """Returns the local folder that holds the model's files, without downloading anything."""
     if Path(path).is_dir():
         return Path(path)
     from huggingface_hub import snapshot_download
 
     where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
     try:
-        # The hub lists files that SGLang leaves out, and would call the snapshot incomplete.
+        # SGLang skips some files, so without `ignore_patterns` the snapshot would seem incomplete.
         return Path(snapshot_download(path, ignore_patterns="*", **where))
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error
