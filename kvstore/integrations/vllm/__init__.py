@@ -1,7 +1,7 @@
-"""vLLM keeps its KV in a store: by a connector (connector.py), or by a secondary tier (tier.py).
+"""Lets vLLM store KV in kvstore, through a connector (connector.py) or offload tier (tier.py).
 
-internals.py has every name of vLLM that is not its public interface. This file imports nothing of
-vLLM until a name is asked for, since the plugin imports it in every vLLM of the environment.
+All uses of vLLM beyond its public interface are in internals.py. This module imports vLLM lazily,
+because the plugin loads it into every vLLM process in the environment.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""vLLM's KV cache groups in the store's terms: their kinds, and how their pages lie in memory."""
+"""Translates vLLM's KV cache groups and their memory layouts into the store's KV groups."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _TIER: Final = "use KvstoreTier with vLLM's own offloading (docs/vllm-tier.md)"
 _UPGRADE: Final = "use vLLM 0.36 or later"
 
 
-# ---- what cannot be cached -----------------------------------------------------------------------
+# ---- checks for unsupported configurations -------------------------------------------------------
 
 
 def _refuse(vllm_config: Any, why: str, advice: str = _WITHOUT) -> NoReturn:
@@ -31,7 +31,7 @@ def _refuse(vllm_config: Any, why: str, advice: str = _WITHOUT) -> NoReturn:
 
 
 def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises InvalidArgument unless the KV of a prefix can stand in for computing it."""
+    """Raises InvalidArgument unless loading a prefix's KV is equivalent to computing it."""
     model, refuse = vllm_config.model_config, functools.partial(_refuse, vllm_config)
     if model.pooler_config and not model.is_prefix_caching_supported:
         pooler = model.pooler_config
@@ -46,7 +46,7 @@ def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
 
 
 def tier_obstacle(vllm_config: Any) -> tuple[str, str] | None:
-    """Why the tier cannot serve an engine that the connector may, and what else would help."""
+    """Returns (reason, workaround) if KvstoreTier cannot serve this engine's setup, or None."""
     parallel = vllm_config.parallel_config
     if parallel.nnodes_within_dp > 1 or parallel.use_ray:
         return (
@@ -62,7 +62,7 @@ def tier_obstacle(vllm_config: Any) -> tuple[str, str] | None:
 
 
 def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> None:
-    """Raises InvalidArgument that names what cannot be cached, and what the user can do."""
+    """Raises InvalidArgument, with advice, if the connector cannot serve the engine."""
     parallel, refuse = vllm_config.parallel_config, functools.partial(_refuse, vllm_config)
     check_causal(vllm_config, kv_cache_config)
     or_tier = "" if tier_obstacle(vllm_config) else f", or {_TIER}"
@@ -112,12 +112,15 @@ def check_cacheable(vllm_config: Any, kv_cache_config: Any, *, sync: bool) -> No
 
 
 def fails_by_page(kv_cache_config: Any) -> bool:
-    """Whether vLLM can go on from the first page that did not come. Else it must start again."""
+    """Returns whether vLLM can resume from the first page that failed to load.
+
+    If it cannot, a failed load makes it recompute the whole request.
+    """
     return len(kv_cache_config.kv_cache_groups) == 1 and is_plain_attention(kv_cache_config)
 
 
 def is_plain_attention(kv_cache_config: Any) -> bool:
-    """Whether vLLM can compute on from any token whose predecessors it has."""
+    """Returns whether all layers use full or latent attention, so vLLM can resume at any token."""
     return not any(map(internals.is_skipped, kv_cache_config.kv_cache_groups)) and all(
         layer.kind in ("full", "latent") and not layer.foreign
         for layer in internals.layers_of(kv_cache_config)
@@ -125,7 +128,7 @@ def is_plain_attention(kv_cache_config: Any) -> bool:
 
 
 def way_of(vllm_config: Any, kv_cache_config: Any) -> str:
-    """For the first log line: how the pages are stored, and what that lacks."""
+    """Describes for the startup log how the pages are stored, and any limits on sharing them."""
     opaque = sorted({each.name for each in internals.layers_of(kv_cache_config) if each.foreign})
     if internals.context_facts(vllm_config):
         opaque.append("context parallelism")
@@ -140,11 +143,14 @@ def way_of(vllm_config: Any, kv_cache_config: Any) -> str:
     return way
 
 
-# ---- a worker's groups ---------------------------------------------------------------------------
+# ---- describing a worker's KV groups -------------------------------------------------------------
 
 
 def layers_by_spec(kv_cache_config: Any) -> list[tuple[int, Layer, list[str]]]:
-    """Page table, form and layer names. Layers of one table but of other shapes are set apart."""
+    """Returns (page table index, KV format, layer names) for each KV group of the store.
+
+    Layers that share a page table but differ in format go into separate groups.
+    """
     found = []
     for table, group in enumerate(kv_cache_config.kv_cache_groups):
         names: dict[Layer, list[str]] = {}
@@ -161,8 +167,10 @@ def describe(
     num_pages: int,
     replicas: Callable[[], dict[tuple[str, int], int]] = dict,
 ) -> tuple[KVGroup, list[Any]]:
-    """The store's group for these layers, and their memory as `register_groups` takes it.
-    `replicas` gives `internals.head_replicas`."""
+    """Returns the store's KV group for the layers, and their memory views for `register_groups`.
+
+    `replicas` is a function that returns the result of `internals.head_replicas`.
+    """
     kind: Any = each.kind
     spec, window = each.spec, each.window_tokens
     dealt_among = internals.context_shards(vllm_config, spec)
@@ -170,7 +178,7 @@ def describe(
     if dealt_among == 1 and internals.is_same_on_all_ranks(spec):
         kind, shards = "latent" if kind == "full" and each.foreign else kind, 1
     elif kind == "latent":
-        kind = "full"  # Its ranks may hold different bytes.
+        kind = "full"  # The latents may differ between ranks, so each rank stores its own.
     elif kind != "state" and shards > 1 and not internals.context_facts(vllm_config):
         shards //= _copies(spec, layers, replicas)
     views = [internals.pages_of(layer, num_pages) for layer in layers.values()]
@@ -201,15 +209,18 @@ def describe(
 def _copies(
     spec: Any, layers: Iterable[str], replicas: Callable[[], dict[tuple[str, int], int]]
 ) -> int:
-    """How many ranks are sure to hold the same head in all these layers. The model's configuration
-    cannot tell, since some layers may have more heads than it says."""
+    """Returns how many ranks are guaranteed to hold the same KV head in all of the layers.
+
+    The model's configuration is not reliable here, since some layers may have more heads than it
+    states.
+    """
     if getattr(spec, "num_kv_heads", 0) != 1:
         return 1
     return math.gcd(*(replicas().get((n.rpartition(".")[0], spec.head_size), 1) for n in layers))
 
 
 def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
-    """Whether a page is K and V of equal size for each head and token, without scales."""
+    """Returns whether a page holds equally sized K and V per head and token, and no scales."""
     return bool(
         internals.is_unscaled(spec)
         and spec.head_size_v == spec.head_size
@@ -219,8 +230,10 @@ def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
 
 
 def _total_heads(vllm_config: Any, spec: Any) -> int:
-    """A spec counts one rank's heads, which may be copies of another rank's. Where the model's
-    configuration leaves that in doubt, each rank's heads count as its own, which is always safe.
+    """Returns the number of distinct KV heads across all tensor-parallel ranks.
+
+    vLLM's spec counts the heads of one rank, which may duplicate those of another. If the model's
+    configuration is ambiguous, all heads are treated as distinct, which is always safe.
     """
     models, speculation = [vllm_config.model_config], vllm_config.speculative_config
     if internals.draft_keeps_kv(vllm_config):
@@ -232,7 +245,7 @@ def _total_heads(vllm_config: Any, spec: Any) -> int:
 
 
 def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
-    """Empty where the order of the bytes is known, and shared with all engines."""
+    """Returns the name of a CPU-specific page layout, or "" if all engines can share the pages."""
     if not current_platform.is_cpu():
         return ""
     isa = internals.cpu_attention_isa(spec, vllm_config.cache_config.cache_dtype)
@@ -242,7 +255,7 @@ def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
 
 
 def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor) -> str:
-    """A name for everything that decides the order of the bytes in a page that is kept as it is."""
+    """Returns a layout name that hashes everything that determines an opaque page's byte order."""
     device, spec = current_platform.device_type, each.spec
     facts: list[object] = [device, *internals.context_facts(vllm_config)]
     if current_platform.is_cpu():
@@ -254,7 +267,8 @@ def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor
         facts += [each.name, backend, cache_dtype(vllm_config), cache.kv_cache_layout]
         facts += [view.dtype, tuple(view.shape[1:])]
     elif each.kind == "latent" and spec.dtype.itemsize > 1:
-        facts += [spec.dtype, view.shape[-1]]  # one vector a token, whatever the backend
+        # Unquantised MLA stores one vector per token with every backend.
+        facts += [spec.dtype, view.shape[-1]]
     else:
         backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config
         facts += [backend, cache_dtype(vllm_config), cache.kv_cache_layout]
@@ -267,13 +281,16 @@ def _digest(*facts: object) -> str:
 
 
 def layer_view(layer: torch.Tensor) -> Any:
-    """A layer's memory, (page, [kernel block,] head, token, K and V), in the store's order."""
+    """Returns a view of a layer's KV memory in the store's axis order.
+
+    The input has the axes (page, optional kernel block, head, token, K and V).
+    """
     if layer.dim() == 5:
         layer = layer.transpose(1, 2)
     tokens, content = layer.shape[-2:]
     if not current_platform.is_cpu():
         return layer.unflatten(-1, (2, content // 2)).movedim(-2, 1)
-    # Per head all of K, its tokens as columns; then all of V.
+    # For each head, the CPU backend stores K transposed, followed by V.
     keys, values = layer.view(*layer.shape[:-2], 2, tokens * content // 2).unbind(-2)
     return (
         keys.unflatten(-1, (content // 2, tokens)).transpose(-1, -2),

@@ -1,9 +1,11 @@
-"""Moves the chunks of vLLM's CPU tier, which are rows of host memory, to and from a store.
+"""Moves chunks, which are rows of host memory, between vLLM's CPU offload tier and the store.
 
-    lookup → flush → poll → lookup again        save | load → poll
+1. `lookup` queues a query and returns None. `save` and `load` start a job.
+2. `flush` sends the queued queries.
+3. `poll` collects answers and finished jobs, after which `lookup` returns the answer.
 
-Nothing but `wait` and `close` blocks. A store that is away gives misses and failed jobs, never an
-exception. One thread.
+Only `wait` and `close` block. An unreachable store results in misses and failed jobs, never in an
+exception. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -20,12 +22,13 @@ from kvstore import _core
 from kvstore.integrations.connection import Warnings
 from kvstore.keys import text_keys
 
-_BYTES_PER_TIMEOUT: Final = 1 << 30  # A deadline covers the wait behind other transfers too.
+# A transfer's timeout grows with each GiB in flight, because it may queue behind the others.
+_BYTES_PER_TIMEOUT: Final = 1 << 30
 
 
 @dataclass(slots=True)
 class Lookups:
-    """What one request knows of the store. A name maps to None while its answer is awaited."""
+    """The lookup results of one request. In `held`, None means that the answer is pending."""
 
     salt: bytes
     held: dict[bytes, bool | None] = field(default_factory=dict)
@@ -34,7 +37,10 @@ class Lookups:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """The last of `names` are in these `rows`. Those before them are their prefix."""
+    """Consecutive chunks to save.
+
+    `names` lists the chunks of the prefix, followed by one name for each entry in `rows`.
+    """
 
     names: Sequence[bytes]
     rows: Sequence[int]
@@ -42,7 +48,10 @@ class Chain:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A job whose rows are the caller's again. `loaded` has the names that came whole."""
+    """The result of a finished job, whose rows the caller may now reuse.
+
+    `loaded` lists the chunks that were loaded completely.
+    """
 
     job: int
     ok: bool
@@ -54,7 +63,7 @@ class Ended:
 @dataclass(slots=True)
 class _Job:
     number: int
-    lookups: Lookups | None  # of a load
+    lookups: Lookups | None  # `lookups` is set for a load job, and is None for a save job.
     names: Sequence[bytes] = ()
     transfers: list[kvstore.Transfer[Any]] = field(default_factory=list)
     num_rows: int = 0
@@ -62,7 +71,10 @@ class _Job:
 
 
 class Chunks:
-    """Owns `store`. `rows` is (chunk, byte), and each of its rows is one block of the store."""
+    """Runs chunk lookups, loads and saves on `store`, and takes ownership of it.
+
+    `rows` is the CPU tier's memory, with the axes (chunk, byte). Each row is stored as one block.
+    """
 
     def __init__(self, store: kvstore.Store, rows: npt.NDArray[Any], warnings: Warnings) -> None:
         self._store, self._rows, self._warnings = store, rows, warnings
@@ -79,18 +91,21 @@ class Chunks:
     # ---- lookup
 
     def name_prompt(self, salt: bytes, names: Sequence[bytes]) -> None:
-        """vLLM looks up only what its own caches lack, and the adaptive policy needs the chain."""
+        """Reports all chunks of a prompt to the store's adaptive eviction policy.
+
+        Lookups are not enough for that, since vLLM only looks up chunks that its own caches lack.
+        """
         self._store._name_prompt(self._keys([_salted(salt, name) for name in names]))
 
     def lookup(self, lookups: Lookups, name: bytes) -> bool | None:
-        """Whether the store has the chunk; None until `flush` has asked and `poll` has heard."""
+        """Returns whether the chunk is stored, or None until `flush` and `poll` have found out."""
         if name not in lookups.held:
             lookups.held[name] = None
             self._unasked.append((lookups, name))
         return lookups.held[name]
 
     def flush(self) -> None:
-        """Asks about the new names of all requests at once."""
+        """Sends the queued lookups of all requests to the store in batches."""
         unasked, self._unasked = self._unasked, []
         for at in range(0, len(unasked), _core.BATCH_BLOCKS_MAX):
             batch = unasked[at : at + _core.BATCH_BLOCKS_MAX]
@@ -116,7 +131,7 @@ class Chunks:
     # ---- save and load
 
     def save(self, number: int, salt: bytes, chains: Sequence[Chain]) -> None:
-        """Later chains are younger in the store."""
+        """Starts a save job. The store treats later entries of `chains` as more recently used."""
         job = self._begin(_Job(number, None, num_rows=sum(len(each.rows) for each in chains)))
         timeout = self._timeout_s()
         try:
@@ -131,7 +146,11 @@ class Chunks:
     def load(
         self, number: int, lookups: Lookups, names: Sequence[bytes], rows: Sequence[int]
     ) -> None:
-        """A chunk that does not come, or comes a second time, is a miss in `lookups` afterwards."""
+        """Starts a load job.
+
+        A chunk that fails to load, or that this request loads for the second time, is then marked
+        as a miss in `lookups`.
+        """
         job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
         keys = self._keys([_salted(lookups.salt, name) for name in names])
         try:
@@ -154,7 +173,7 @@ class Chunks:
         self._warnings.say(verb, f"a {verb} has failed: {error}")
 
     def poll(self) -> list[Ended]:
-        """Takes the answers to lookups, and returns each job once when it has ended."""
+        """Collects lookup answers, and returns the jobs that have finished since the last call."""
         self._take_answers()
         jobs, self._jobs, ended = self._jobs, [], []
         for job in jobs:
@@ -165,7 +184,7 @@ class Chunks:
         return ended
 
     def _result(self, job: _Job, transfer: kvstore.Transfer[Any]) -> Any:
-        """None if the call has raised."""
+        """Waits for a transfer and returns its result, or None if it raised an error."""
         try:
             result = transfer.wait()
         except kvstore.KvstoreError as error:
@@ -185,7 +204,8 @@ class Chunks:
                 came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
-            # A hit that is larger than vLLM's CPU tier would push its own chunks out for ever.
+            # A hit larger than vLLM's CPU tier would evict and reload its own chunks forever.
+            # To prevent endless reloading, a chunk that is loaded twice becomes a miss.
             job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
             job.lookups.loaded.update(loaded)
         ok = not job.raised and all(result.ok for result in results)
@@ -198,16 +218,16 @@ class Chunks:
         )
 
     def busy(self) -> bool:
-        """Whether `flush` or `poll` has anything left to do."""
+        """Returns whether any lookup or job is still queued or in flight."""
         return bool(self._unasked or self._asked or self._jobs)
 
     def wait(self) -> list[Ended]:
-        """Ends all jobs, each by its deadline at the latest, and returns them as `poll` does."""
+        """Waits until every job has finished or timed out, and returns their results."""
         jobs, self._jobs = self._jobs, []
         return [self._end(job) for job in jobs]
 
     def close(self) -> None:
-        """The last saves may end first. Afterwards nothing refers to the rows' memory."""
+        """Waits for running jobs, closes the store, and releases the CPU tier's memory."""
         self.wait()
         self._store.close()
         self._rows = np.empty((0, 0), np.uint8)
@@ -218,7 +238,7 @@ def _salted(salt: bytes, name: bytes) -> bytes:
 
 
 def runs_of(numbers: Sequence[int]) -> list[range]:
-    """Ascending numbers as runs without a gap."""
+    """Groups ascending numbers into ranges of consecutive numbers."""
     runs: list[range] = []
     for number in numbers:
         if runs and runs[-1].stop == number:

@@ -1,17 +1,19 @@
-"""vLLM keeps its KV in a store: named in `--kv-transfer-config`, no code (docs/vllm.md).
+"""Implements the KV connector that users select with `--kv-transfer-config` (docs/vllm.md).
 
-    scheduler: a request comes → match in the background → so many tokens need no computing
-               a step is planned → Plan: which pages to load, and to save once they are computed
-    worker:    load → forward → save, page by page, between vLLM's own memory and the store
+vLLM creates one `KvstoreConnector` in its scheduler (scheduler.py) and one in each worker
+(worker.py). They communicate only through the messages in plan.py.
 
-vLLM makes one `KvstoreConnector` in its scheduler (scheduler.py) and one in each worker
-(worker.py). They share nothing but the messages of plan.py. Everything goes on in the
-background: a match that is not done yet defers its request, and so does a load. Pages are fenced
-before they are written again.
+1. When a request arrives, the scheduler matches its prefix in the background.
+2. Each step's connector metadata (`Plan`) lists the pages to load and to save.
+3. The workers copy these pages directly between vLLM's memory and the store.
 
-With `"load": "sync"` a step loads and computes at once, so it may compute from blocks that did not
-come. Nobody else may see that: the pages are kept out of vLLM's prefix cache, and are not saved.
-With `"layerwise": true` these loads, and saves, go on between the layers (layers.py).
+A request is deferred while its match or load is in flight. Before vLLM overwrites a page, the
+worker waits for all transfers that use it.
+
+With `"load": "sync"`, one step both loads and computes, so it may compute from blocks that failed
+to load. To keep other requests from seeing that KV, the pages stay out of vLLM's prefix cache, and
+are not saved after a failure. With `"layerwise": true`, synchronous loads and all saves proceed
+layer by layer (layers.py).
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ _log = init_logger("vllm.kvstore")
 
 
 class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
-    """What vLLM calls; the names are its own."""
+    """Implements vLLM's connector interface by delegating to `Scheduler` or `Worker`."""
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -67,34 +69,39 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """A save that is lost is only a later miss."""
+        """Returns False, because a lost save only causes a cache miss later."""
         return False
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """vLLM then hears of a load's end with the step that ends next."""
+        """Lets vLLM poll asynchronous loads, so that it notices their completion sooner."""
         return not self._sync
 
     @property
     def has_unordered_loads(self) -> bool:
-        """This asks for the promise that queued_steps.py relies on."""
+        """Asks vLLM not to reuse a page while a queued step may write it (see queued_steps.py)."""
         return bool(self._kv_transfer_config.is_kv_consumer)
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
-        """A graph of the whole model would pass over the calls between its layers."""
+        """Returns True for layer-wise transfers, whose calls a full CUDA graph would skip."""
         return bool(extra_config.get("layerwise"))
 
     @classmethod
-    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:  # noqa: ARG003 - vLLM names it
-        """Only the worker's own copies touch the pages. GPUDirect registers a buffer of ours."""
+    def kv_cache_access(cls, kv_transfer_config: Any) -> Any:  # noqa: ARG003 - vLLM's signature
+        """Declares that only the worker process accesses the KV pages.
+
+        This also holds with GPUDirect, which registers kvstore's own staging buffer instead of the
+        pages.
+        """
         return internals.access_in_process()
 
     # ---- scheduler
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         with internals.starting(VLLM):
-            internals.pool_is_empty(gpu_block_pool)  # Else it would fail after a weight update.
+            # This trial call detects a missing vLLM API now, instead of after a weight update.
+            internals.pool_is_empty(gpu_block_pool)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
             watch_resets(gpu_block_pool, self._scheduler.events)
@@ -113,18 +120,20 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
             tables = blocks.get_block_ids()
-            for table in self._scheduler.rules.draft_windows:  # Nothing would fill those pages.
+            # Pages before the draft model's sliding window are freed, as nothing would fill them.
+            for table in self._scheduler.rules.draft_windows:
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            if self._sync:  # vLLM offers them to other requests already, also if the load fails
+            # vLLM would share these pages with other requests even if the load fails.
+            if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))
 
     def get_external_cache_hit_sources(
         self, request: Any, num_external_tokens: int
     ) -> dict[Any, int]:
-        """vLLM's "host" is DRAM, of whichever node."""
+        """Splits the loaded tokens by tier. The DRAM of any node counts as vLLM's "host"."""
         source = internals.hit_sources()
         disk = self._scheduler.disk_tokens(request, num_external_tokens)
         tiers = {source.HOST: num_external_tokens - disk, source.DISK: disk}
@@ -144,11 +153,14 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return self._scheduler.events.take() if self._scheduler.events else ()
 
     def has_pending_push_work(self) -> bool:
-        """An idle engine makes steps, and does not sleep, until all ranks' saves have ended."""
+        """Keeps an idle engine stepping, and awake, until the saves of all ranks have finished."""
         return self._scheduler.busy()
 
     def reset_cache(self) -> bool:
-        """The store is not cleared, since other engines may still have the old weights."""
+        """Switches this engine to private keys, because its weights may have changed.
+
+        The store is not cleared, since other engines may still run the old weights.
+        """
         self._scheduler.weights.forget("vLLM has reset the connector's cache")
         return True
 
@@ -168,18 +180,23 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.pin()
 
     def unregister_kv_caches(self) -> None:
-        """vLLM unmaps the pages next, to sleep or to make room for a weight update."""
+        """Waits for all transfers before vLLM unmaps the pages for sleep or a weight update."""
         self._worker.pause()
 
     def handle_preemptions(self, kv_connector_metadata: Plan) -> None:
         self._worker.begin_step(kv_connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        self._worker.adapters.check_step()  # The V1 runner does not call `finish_forward`.
+        # LoRA adapters are checked here too, since the V1 runner never calls `finish_forward`.
+        self._worker.adapters.check_step()
         self._worker.load(self._get_connector_metadata().loads)
 
     def finish_forward(self) -> None:
-        """The V2 runner starts its loads only after sampling, when an adapter may be another."""
+        """Checks the step's LoRA adapters right after the forward pass.
+
+        The V2 runner calls `start_load_kv` only after sampling, when an adapter may already have
+        been replaced.
+        """
         self._worker.adapters.check_step()
 
     def wait_for_layer_load(self, layer_name: str) -> None:

@@ -1,6 +1,7 @@
-"""KV events for routers (docs/routers.md). They name blocks by vLLM's hashes, not by our keys.
+"""Publishes KV events for cache-aware routers (docs/routers.md).
 
-`HostEvents` tells what the engine can load from its own host. `SaveEvents` tells every save.
+The events identify blocks by vLLM's hashes, not by the store's keys. `HostEvents` reports the
+blocks that the engine can load from its own host, and `SaveEvents` reports every save.
 """
 
 from __future__ import annotations
@@ -31,18 +32,19 @@ _log = init_logger("vllm.kvstore")
 _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
-_BUSY_S: Final = 1.0  # An engine without requests makes steps for events at most so long.
-_RUN_BLOCKS: Final = 32  # A block that is kept keeps its whole run.
+_BUSY_S: Final = 1.0  # An idle engine keeps stepping for at most this long to publish events.
+# Runs of blocks are kept short, because one tracked block keeps its whole `_Run` in memory.
+_RUN_BLOCKS: Final = 32
 
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """Neighbouring blocks of one of vLLM's groups, with all that an event says of them."""
+    """Consecutive blocks of one vLLM KV cache group, with the data that their events need."""
 
     group: int
     spec: internals.EventGroup
     first: int
-    hashes: list[Any]  # The first is that of their parent, or None.
+    hashes: list[Any]  # The list starts with the parent block's hash, or None without a parent.
     tokens: Sequence[int]
     adapter: Any
     extra: list[Any] | None
@@ -81,16 +83,19 @@ class _Run:
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """A run, and the span of each pipeline stage that has its bytes."""
+    """A run of blocks that was saved or loaded, with its span in each pipeline stage."""
 
     run: _Run
     keys: kvstore.Keys
     spans: list[kvstore.Span]
-    hashes: list[Any]  # vLLM's, of the request; it only grows
+    hashes: list[Any]  # `hashes` is vLLM's append-only list of the request's block hashes.
 
 
 class SaveEvents:
-    """Each save is told as STORAGE once all workers have it, and never taken back. One thread."""
+    """Publishes a STORAGE event for each save once all workers have completed it.
+
+    It never publishes removals. Only the scheduler's thread may use it.
+    """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
         self._link = link
@@ -103,7 +108,8 @@ class SaveEvents:
         by_blocks = defaultdict(list)
         for span in move.spans:
             table, group = self._link.groups[span.group]
-            if span.end * group.block_tokens <= move.tokens:  # A partial block has no such hash.
+            # Partial blocks are skipped, because vLLM has no block hash for them.
+            if span.end * group.block_tokens <= move.tokens:
                 by_blocks[table, range(span.first, span.end)].append(span)
         return [
             _Moved(self._run(request, *at), move.keys, spans, request.block_hashes)
@@ -129,18 +135,18 @@ class SaveEvents:
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
         for moved in self._saves.pop(number):
-            # With a draft, vLLM has a block's hash only once it knows the next token.
+            # With a draft model, vLLM can hash a block only once it knows the next token.
             if stored and (blocks := range(len(moved.run.hashes) - 1)):
                 self._ready.append(moved.run.stored(blocks, MEDIUM_STORAGE))
 
     def on_load(self, request: Any, move: Move) -> None:
-        """Loads are not told."""
+        """Does nothing, because this class publishes no events for loads."""
 
     def on_cleared(self) -> None:
-        """Nothing is told again."""
+        """Does nothing, because saves are not published again after a prefix cache reset."""
 
     def on_new_weights(self) -> None:
-        """Nothing is taken back."""
+        """Does nothing, because published saves are never retracted."""
 
     def take(self) -> list[Any]:
         ready, self._ready = self._ready, []
@@ -150,26 +156,33 @@ class SaveEvents:
         return False
 
     def close(self) -> None:
-        """It has no thread."""
+        """Does nothing, because this class has no background thread to stop."""
 
 
 class HostEvents(SaveEvents):
-    """The scheduler's thread only hands over what moves, and takes finished events. Another thread
-    asks the nodes. It makes no events while some wait, so an idle engine piles none up.
+    """Publishes events for the blocks that are stored on the engine's own host.
+
+    1. The scheduler's thread queues the blocks of each load and save.
+    2. A background thread polls the nodes for their tiers, and turns changes into events.
+    3. The scheduler's thread collects the events with `take`.
+
+    No events are created while earlier ones wait, so they cannot pile up in an idle engine.
     """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
         super().__init__(vllm_config, kv_cache_config, link)
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
-        self._lock = threading.Lock()  # It guards the rest, and `_ready`.
+        # The lock guards `_ready` and the fields below, except `_busy_until`.
+        self._lock = threading.Lock()
         self._moved: list[_Moved] = []
         self._cleared = self._outdated = self._closed = False
-        self._asked = self._done = 0  # rounds that the scheduler waits for
-        self._busy_until = 0.0  # It is the scheduler's own.
+        # These counters track the polling rounds that were requested and completed.
+        self._asked = self._done = 0
+        self._busy_until = 0.0  # Only the scheduler's thread uses this deadline.
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
-        """The nodes know which of its blocks have arrived."""
+        """Tracks the save's blocks even if it failed, since the nodes know which ones arrived."""
         self._busy_until = time.monotonic() + _BUSY_S
         self._add(self._saves.pop(number, []))
 
@@ -178,7 +191,7 @@ class HostEvents(SaveEvents):
         self._add(self._runs(request, move))
 
     def on_cleared(self) -> None:
-        """vLLM's AllBlocksCleared comes before all events that wait here."""
+        """Discards pending events, and republishes all blocks after vLLM's AllBlocksCleared."""
         with self._lock:
             self._ready, self._cleared = [], True
         self._add([])
@@ -202,14 +215,16 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        if ready:  # More may have changed meanwhile.
+        if ready:  # Another polling round picks up the changes made while these events waited.
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
         return ready
 
     def busy(self) -> bool:
-        """Whether further steps would have events to tell. Once the engine is idle it stays so,
-        since it may be about to sleep."""
+        """Returns whether the engine should keep stepping in order to publish more events.
+
+        New events do not wake an idle engine, because it may be about to sleep.
+        """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
         if not more or time.monotonic() > self._busy_until:
@@ -221,9 +236,10 @@ class HostEvents(SaveEvents):
             self._closed = True
         self._wake.set()
         if self._thread is not None:
-            self._thread.join(_BUSY_S)  # Closing the store ends a longer call.
+            # If the thread is still blocked after this wait, closing the store will unblock it.
+            self._thread.join(_BUSY_S)
 
-    # ---- the other thread
+    # ---- the background thread
 
     def _work(self) -> None:
         assert self._link.store is not None
@@ -267,12 +283,12 @@ class HostEvents(SaveEvents):
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # What was taken since the look at `_ready` has asked for a further round.
+            # If `take` emptied `_ready` during this round, it has already requested another.
             self._done = asked
 
 
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
-    """The tail comes first, and so is forgotten first."""
+    """Yields the run's blocks in reverse order, so that the suffix is dropped before the prefix."""
     count = len(moved.run.hashes) - 1
     shards = [b""] * count
     for span in moved.spans:
@@ -289,7 +305,11 @@ def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
 
 
 def _events_of(changes: list[tuple[Block, int]]) -> Iterator[Any]:
-    """Routers want a parent before its child. A block that moves is stored before it is removed."""
+    """Converts tier changes into KV events, in the order that routers expect.
+
+    A parent is stored before its child. A block that changes tiers is stored in the new tier before
+    it is removed from the old one.
+    """
     stored = defaultdict(list)
     removed = defaultdict(list)
     for block, told in changes:

@@ -1,10 +1,12 @@
-"""Prefill and decode on different engines, by vLLM's convention `kv_transfer_params`.
+"""Hands a request from a prefill engine to a decode engine through `kv_transfer_params`.
 
-    router → prefill  {"do_remote_decode": true, "kvstore_node": the node that should get the KV}
-    prefill → router  {"do_remote_prefill": true, "kvstore_tokens": what a hit will have, ...}
-    router → decode   the same; the engine waits until the store has these tokens
+1. The router sends "do_remote_decode" to the prefill engine. It may add "kvstore_node", the node
+   that should receive the KV.
+2. The prefill engine replies with "do_remote_prefill" and "kvstore_tokens", the length of the
+   prefix that will be stored.
+3. The router forwards the reply to the decode engine, which waits until the store has the prefix.
 
-The parameters come from clients, so anything may stand in them. Pure values.
+The parameters come from clients, so they may contain anything. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,19 +19,19 @@ _ADDRESS_CHARACTERS_MAX: Final = 300
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """What a request's parameters ask of this engine."""
+    """The prefill-to-decode handover settings in a request's `kv_transfer_params`."""
 
-    announces: bool = False  # another engine decodes
-    node: str = ""  # that should get its blocks
-    directed: bool = False  # the router knows of this connector
-    handed: bool = False  # another engine has computed the prompt
-    awaited: int = 0  # tokens that it has announced
-    namespace: str = ""  # of these
-    lora: str = ""  # the digest of the adapter that they were computed with
+    announces: bool = False  # If true, this engine prefills and another engine decodes.
+    node: str = ""  # The request's blocks should be saved to this node.
+    directed: bool = False  # If true, the router sent "kvstore_node", so it supports kvstore.
+    handed: bool = False  # If true, a prefill engine has already computed the prompt.
+    awaited: int = 0  # The prefill engine has announced this many tokens.
+    namespace: str = ""  # The prefill engine saves its blocks in this namespace.
+    lora: str = ""  # `lora` is the digest of the LoRA adapter that the prefill engine used.
 
 
 def read_handover(params: object) -> Handover:
-    """What is not as described above counts as left out."""
+    """Parses `kv_transfer_params`, treating malformed values as absent."""
     if not isinstance(params, dict):
         return Handover()
     node, tokens = params.get("kvstore_node"), params.get("kvstore_tokens")
@@ -56,9 +58,14 @@ def announcement(
     *,
     alone: bool,
 ) -> dict[str, Any] | None:
-    """The prefill engine's answer. `trouble`: why no blocks will come, if so. Beside other
-    connectors (not `alone`) the handover may be theirs, and a name that two use ends the engine.
-    The request's `limits` are repeated, since routers replace its parameters by this answer."""
+    """Returns the `kv_transfer_params` of the prefill engine's response.
+
+    A non-empty `trouble` explains why no blocks will arrive. The request's `limits` are repeated,
+    because routers replace the request's parameters with this response.
+
+    In a MultiConnector (not `alone`), another connector may do the handover. Only kvstore's own
+    keys are returned then, because the engine crashes if two connectors set the same key.
+    """
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
     if lora:
         own["kvstore_lora"] = lora

@@ -1,12 +1,13 @@
-"""Where a hit may end under vLLM's rules, and which pages a step saves so that it can.
+"""Decides where a prefix hit may end under vLLM's rules, and which pages must be saved for it.
 
-A hit ends at a multiple of `Rules.step`. With recurrent state that may be inside a block:
+A hit ends at a multiple of `Rules.step`. With recurrent state, that may be inside a block. Such a
+partial last block is called a *tail*:
 
-    attention   [ block ][ block ][ tail | ... ]        the tail is the page in which the hit ends
-    state                         [ tail ]              the snapshot after exactly these tokens
+    attention   [ block ][ block ][ tail ... ]      the page in which the hit ends
+    state                         [ tail ]          the snapshot after exactly these tokens
 
-A tail's key comes from a second, finer chain over the same tokens. It stands in the request's chain
-in place of the unfinished block's, so workers move a tail as they move any block. One thread.
+A tail's key comes from a second, finer hash chain over the same tokens. It replaces the key of the
+unfinished block, so workers transfer a tail like any other block. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -25,17 +26,22 @@ from kvstore.integrations.splits import PendingSplitMatch
 from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.blocks import is_plain_attention
 
-Groups = Sequence[tuple[int, kvstore.KVGroup]]  # each with vLLM's page table
+# Each entry pairs the index of a vLLM page table with a KV group of the store.
+Groups = Sequence[tuple[int, kvstore.KVGroup]]
 
 
 class Rules:
-    """What follows from an engine's KV cache groups. All sizes are in tokens."""
+    """The rules for hits and saves that follow from an engine's KV cache groups.
+
+    All sizes are in tokens.
+    """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, *, tails: bool) -> None:
         self._config, self._caches = vllm_config, kv_cache_config
         groups = kv_cache_config.kv_cache_groups
         self.table_tokens = [internals.block_tokens(vllm_config, group) for group in groups]
-        self.unit = math.lcm(*self.table_tokens)  # Here a block of every group ends.
+        # The block boundaries of all groups coincide at multiples of `unit`.
+        self.unit = math.lcm(*self.table_tokens)
         self.step = (tails and internals.hit_tokens(kv_cache_config)) or self.unit
         self.is_plain = is_plain_attention(kv_cache_config)
         self.skipped = [i for i, group in enumerate(groups) if internals.is_skipped(group)]
@@ -49,15 +55,18 @@ class Rules:
             for i, group in enumerate(groups)
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
-        # With some kinds an answer's KV is not that of a prompt with its tokens. vLLM then turns
-        # its own prefix cache off.
+        # With some layer types, generated tokens get different KV than the same tokens in a prompt.
+        # vLLM disables its prefix cache if decode and prefill KV differ, so only prompts are saved.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
         self, request: Any, table: int, group: kvstore.KVGroup, pages: list[int], blocks: range
     ) -> list[int]:
-        """The pages of these blocks, and 0 for each that is not saved. A foreign window is saved
-        only where vLLM's own cache keeps it: DeepSeek-V4's would take many times its other KV."""
+        """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
+
+        A sliding window with opaque pages is saved only where vLLM's own cache keeps it. Otherwise
+        DeepSeek-V4's windows would take many times the space of its other KV.
+        """
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
             return pages
@@ -75,14 +84,14 @@ class Rules:
 
 
 def spans_of(group: int, first: int, pages: Sequence[int]) -> Iterator[Span]:
-    """The runs between vLLM's null pages."""
+    """Yields a span for each run of pages that does not contain vLLM's null page (0)."""
     edges = np.flatnonzero(np.diff(np.array(pages, bool), prepend=False, append=False))
     for start, stop in edges.reshape(-1, 2).tolist():
         yield Span(group, first + start, pages[start:stop])
 
 
 def without_null_pages(spans: Sequence[Span]) -> list[Span]:
-    """vLLM gives no page to a block that the request will not read."""
+    """Removes null pages from the spans. vLLM uses them for blocks that the request never reads."""
     return [
         Span(
             run.group,
@@ -96,19 +105,26 @@ def without_null_pages(spans: Sequence[Span]) -> list[Span]:
 
 
 def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
-    """It only starts the chain of the tails' keys. They are stored in the namespace of `spec`."""
+    """Returns the spec that seeds the hash chain for partial blocks (tails).
+
+    It is only used to compute keys. The blocks themselves are stored in the namespace of `spec`.
+    """
     name = spec.namespace_id.hex()
     return kvstore.BlockSpec("tails", weights=name, block_tokens=step, block_bytes=None)
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """The chain, filled up to that length with the tail's key."""
+    """Returns `keys` padded to `length` with the key of the partial last block, `tail`."""
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
 
 
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
-    """Asks about each tail as if it were a whole unit. Of too many it takes the last."""
+    """Starts looking up the partial blocks (tails) at which a hit could end.
+
+    Each key is repeated to cover `unit` tokens, so that every KV group is queried for it. If the
+    keys exceed one batch, only the last ones are looked up.
+    """
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
     keys = kvstore.Keys(last.repeat(repeats, axis=0), tails.version, store.spec.namespace_id)
@@ -116,7 +132,7 @@ def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore
 
 
 class Hits:
-    """The hits that the store had for one request."""
+    """One request's match results, from which the usable hit lengths are computed."""
 
     def __init__(
         self,
@@ -128,16 +144,19 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        self._tails = []  # for each group and multiple of the step, as `GroupMatch.writers`
+        # `_tails[group][i]` is nonzero if the partial block that ends at i * step is stored.
+        # The values in `_tails` have the same meaning as those of `GroupMatch.writers`.
+        self._tails = []
         for number, (table, group) in enumerate(groups):
-            if table in rules.draft_windows:  # The request reads none of these blocks.
+            # Blocks before the draft model's window are never read, so they count as present.
+            if table in rules.draft_windows:
                 blocks.writers(number)[: group.first_needed(num_tokens)] = 1
             if tails is not None:
                 row = tails.writers(number)[:: rules.unit // group.block_tokens]
                 self._tails.append(np.pad(row, (1 + num_tails - len(row), 0)))
 
     def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """As `GroupMatch.longest`, where the blocks of the skipped groups end too."""
+        """Works like `GroupMatch.longest`, but also aligns to the groups that are not stored."""
         tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
         while beyond := tokens % self._rules.unit:
             limit = tokens - beyond
@@ -145,7 +164,7 @@ class Hits:
         return tokens
 
     def longest(self, *, limit: int, computed: int = 0, lookahead: int = 0) -> int:
-        """The same, or a longer hit that ends inside a block."""
+        """Returns the length of the longest hit in tokens, which may end inside a block."""
         tokens = self.in_blocks(computed=computed, limit=limit, lookahead=lookahead)
         if not self._tails:
             return tokens
@@ -161,7 +180,7 @@ class Hits:
         return int(ends[-1]) if len(ends) else tokens
 
     def shared_tokens(self) -> int:
-        """The prefix that attention has, whether or not a state or window ends there."""
+        """Returns the stored prefix length of full attention, ignoring states and windows."""
         whole = [(i, group) for i, (_, group) in enumerate(self._groups) if group.whole_prefix]
         runs = (
             int(np.append(self.blocks.writers(i), 0).astype(bool).argmin()) * group.block_tokens
@@ -170,7 +189,7 @@ class Hits:
         return min(runs, default=0)
 
     def spans(self, tokens: int, tables: Sequence[Sequence[int]], computed: int) -> list[Span]:
-        """What a hit of `longest` loads. A tail has a span of its own."""
+        """Returns the spans to load for a hit of `tokens`. A partial block gets its own span."""
         if tokens % self._rules.unit == 0:
             return without_null_pages(self.blocks.spans(tokens, tables, computed=computed))
         spans = []
@@ -186,9 +205,10 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """The keys of all ranks' whole blocks that the longest hit loads, block by block."""
+        """Returns the keys of all ranks' shards of the full blocks that the longest hit loads."""
         tokens = self.in_blocks(computed=computed, limit=limit)
-        numbers = [range(tokens)] * len(self._groups)  # They stand in for the page tables.
+        # Dummy page tables are enough, because only the block positions are needed.
+        numbers = [range(tokens)] * len(self._groups)
         keys = [np.empty((0, chain.array.shape[1]), np.uint8)]
         for span in self.blocks.spans(tokens, numbers, computed=computed):
             blocks, writers = slice(span.first, span.end), np.array(span.writers)
@@ -200,11 +220,11 @@ class Hits:
 
 @dataclass(frozen=True, slots=True)
 class PendingHits:
-    """The matches of a request's blocks and tails, which are under way at the same time."""
+    """The two concurrent lookups of a request, for its full blocks and its partial blocks."""
 
     blocks: kvstore.PendingMatch | PendingSplitMatch
     tails: kvstore.PendingMatch | None
 
     def done(self) -> bool:
-        """Whether both have ended."""
+        """Returns whether both lookups have finished."""
         return self.blocks.done() and (self.tails is None or self.tails.done())

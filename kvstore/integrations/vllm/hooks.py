@@ -1,7 +1,8 @@
-"""Moments that vLLM's connector interface does not report, and that correctness depends on.
+"""Patches vLLM to observe events that matter for correctness but that connectors are not sent.
 
-Each hook wraps one method of vLLM, once in a process that has a connector or a secondary tier.
-A guard that vLLM lacks raises ImportError or AttributeError, which refuses the engine.
+Each hook wraps one vLLM method, once per process that uses the connector or the offload tier. If a
+required method is missing, the hook raises ImportError or AttributeError and the engine does not
+start.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ _log = init_logger("vllm.kvstore")
 
 
 class Watcher(Protocol):
-    """What plans saves in an engine's scheduler."""
+    """A scheduler-side connector or offload tier that must be notified of weight changes."""
 
-    model_config: Any  # vLLM's, which tells its engine from others in the process
+    model_config: Any  # vLLM's ModelConfig distinguishes this engine from others in the process.
     weights: WeightVersion
-    alone: bool  # No other connector gives the engine KV.
+    alone: bool  # If true, no other connector supplies KV to the engine.
 
 
 class Tier(Watcher, Protocol):
@@ -39,7 +40,7 @@ class Tier(Watcher, Protocol):
 
 
 class Events(Protocol):
-    """What tells routers of the store's blocks."""
+    """A publisher of KV events that must be notified when vLLM resets its prefix cache."""
 
     def on_cleared(self) -> None: ...
 
@@ -51,8 +52,7 @@ _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
 def watch_engine(scheduler: Watcher) -> None:
-    """Tells the scheduler of calls to the workers that may replace weights, of the versions that a
-    trainer names, and of requests that other connectors get too."""
+    """Notifies `scheduler` of possible weight updates, new weight versions and other connectors."""
     _schedulers.add(scheduler)
     _hook(internals.CALL_WORKERS, _before_rpc)
     _hook(internals.SHARE_REQUEST, _before_shared_request)
@@ -63,7 +63,7 @@ def watch_engine(scheduler: Watcher) -> None:
 
 
 def watch_resets(block_pool: Any, events: Events) -> None:
-    """Tells the events when vLLM sends AllBlocksCleared, which routers apply to every medium."""
+    """Notifies `events` when vLLM sends AllBlocksCleared, which routers apply to every medium."""
     _events[block_pool] = events
     _wrap_if_there(internals.RESET_BLOCK_POOL, _with_pool_reset, "routers lose blocks at a reset")
 
@@ -76,7 +76,7 @@ def _with_pool_reset(plain: Callable[..., Any], block_pool: Any, *given: Any, **
 
 
 def watch_offloading(tier: Tier) -> None:
-    """Shows a tier the connector that is making it, that connector's requests, and its resets."""
+    """Gives the tier access to its OffloadingConnector, and notifies it of requests and resets."""
     _tiers.add(tier)
     _wrap(internals.BIND_OFFLOADING, _with_cache_manager)
     _wrap(internals.MATCH_OFFLOADING, _with_match)
@@ -107,7 +107,7 @@ def _with_reset(plain: Callable[..., Any], connector: Any) -> Any:
 
 
 def guard_pages(worker: Worker, vllm_config: Any) -> None:
-    """Makes the worker fence its pages wherever vLLM changes them without `handle_preemptions`."""
+    """Makes the worker wait for its transfers before vLLM zeroes, copies or unmaps pages."""
     _workers.add(worker)
     _hook(internals.PAUSE_WORKER, _before_pause)
     for method in internals.early_page_writers(vllm_config):
@@ -115,7 +115,7 @@ def guard_pages(worker: Worker, vllm_config: Any) -> None:
 
 
 def watch_adapters() -> None:
-    """Hashes each LoRA adapter that a worker loads, and shows the workers where vLLM keeps them."""
+    """Hashes each LoRA adapter that vLLM loads, and gives the workers vLLM's LoRA manager."""
     _wrap(internals.LOAD_ADAPTER, DIGESTS.load)
     _wrap(internals.EXECUTE_MODEL, _with_lora_manager)
 
@@ -127,7 +127,10 @@ def _with_lora_manager(plain: Callable[..., Any], wrapper: Any, *given: Any, **n
 
 
 def _before_rpc(method: object, *_: Any, **__: Any) -> None:
-    """Trainers add their own methods to the workers, so any name with `weight` in it counts."""
+    """Treats a worker RPC with `weight` in its name as a possible weight update.
+
+    The match is this broad because trainers add their own methods to the workers.
+    """
     name = method if isinstance(method, str) else getattr(method, "__name__", "")
     if "weight" in name.lower() and name not in internals.LEAVE_WEIGHTS_ALONE:
         for scheduler in _schedulers:
@@ -152,19 +155,26 @@ def _weights_of(core: Any) -> list[WeightVersion]:
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
-    """A MultiConnector gives each of its connectors a configuration that names no other."""
+    """Records that a MultiConnector is in use, which a connector's configuration does not show."""
     for scheduler in _schedulers:
         scheduler.alone = False
 
 
 def _before_pause() -> None:
-    """Sleep unmaps the pages next, and an engine in the caller's process makes no step before."""
+    """Waits for all transfers before sleep unmaps the KV pages.
+
+    An in-process engine does not run another step first, so the transfers may still be in flight.
+    """
     for worker in _workers:
         worker.pause()
 
 
 def _before_step(scheduler_output: Any) -> None:
-    """The runner zeroes and copies pages before it calls `handle_preemptions`."""
+    """Waits for transfers on the pages that the step will overwrite.
+
+    `handle_preemptions` is too late for this, because the runner zeroes and copies pages before
+    calling it.
+    """
     for plan in internals.plans_of(scheduler_output):
         if isinstance(plan, Plan):
             for worker in _workers:
@@ -181,7 +191,7 @@ def _hook(method: Method, before: Callable[..., None]) -> None:
 
 
 def _wrap_if_there(method: Method, around: Callable[..., Any], loss: str) -> None:
-    """For a hook without which there are only more misses."""
+    """Installs an optional hook, whose absence only costs hits. Warns if vLLM lacks the method."""
     try:
         _wrap(method, around)
     except (ImportError, AttributeError) as error:
@@ -190,7 +200,7 @@ def _wrap_if_there(method: Method, around: Callable[..., Any], loss: str) -> Non
 
 @functools.cache
 def _wrap(method: Method, around: Callable[..., Any]) -> None:
-    """`around` is called in the method's place, and gets the method as its first argument."""
+    """Replaces a vLLM method with `around`, which receives the original as its first argument."""
     owner, plain = method.find()
 
     @functools.wraps(plain)

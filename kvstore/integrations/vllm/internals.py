@@ -1,9 +1,9 @@
-"""Every name of vLLM that is not its interface for connectors, and all that differs between its
-releases. No other module asks for vLLM's version.
+"""Wraps every use of vLLM's internals, and all differences between vLLM releases.
 
-A fact that guards against wrong KV has no default here. A missing name raises ImportError or
-AttributeError, and `starting` turns that into the refusal of the engine. vLLM is imported only when
-a function is called, so that a release can be refused before its names are missed.
+Values that prevent wrong KV from being served have no fallback. A missing name raises ImportError
+or AttributeError, which `starting` turns into a refusal to start the engine.
+
+vLLM is imported lazily, so that an unsupported release can be refused before an import fails.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _MANAGERS: Final = "vllm.v1.core.single_type_kv_cache_manager"
 _TIERING: Final = "vllm.v1.kv_offload.tiering.base"
 
 
-# ---- the release ---------------------------------------------------------------------------------
+# ---- vLLM's version and startup checks -----------------------------------------------------------
 
 
 def version() -> str:
-    """Of the vLLM in this process."""
+    """Returns the version of the vLLM that runs in this process."""
     return str(importlib.import_module("vllm").__version__)
 
 
@@ -51,8 +51,7 @@ def _name(module: str, name: str) -> Any:
 
 @contextlib.contextmanager
 def starting(releases: Releases) -> Iterator[None]:
-    """Around a part of an adapter's start. Raises InvalidArgument if vLLM is too old, or lacks a
-    name that is used within."""
+    """Guards startup code, raising InvalidArgument if vLLM is too old or lacks a name it uses."""
     given = version()
     releases.check(given)
     try:
@@ -67,7 +66,7 @@ def _require_field(module: str, owner: str, name: str) -> None:
 
 
 def check_scheduler() -> None:
-    """Looks for what the scheduler reads only once it serves."""
+    """Checks at startup for the vLLM fields that the scheduler will need while serving."""
     for name in ("kv_connector_block_state", "new_block_ids_to_zero", "kv_cache_block_copies"):
         _require_field("vllm.v1.core.sched.output", "SchedulerOutput", name)
     _require_field(SHARE_REQUEST.module, "MultiKVConnectorMetadata", "metadata")
@@ -80,14 +79,17 @@ def check_scheduler() -> None:
         cache_salt="salt",
         prompt_embeds=None,
     )
-    # Without these tags a key would not get an adapter's digest, nor the settings for media.
+    # keys.py relies on these tags to add the LoRA digest and the media settings to block keys.
     if missing := {"lora", "mm"} - {key[0] for key in block_extra_keys(request, 0, 1, 0)[0] or ()}:
         raise AttributeError(f"generate_block_hash_extra_keys has no tag {min(missing)!r}")
 
 
 def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
-    """The pages outside all block tables into which this step writes a state from amid a prefill.
-    Each has its request, and after how many of the step's tokens the state is taken."""
+    """Returns the pages into which this step writes recurrent-state checkpoints during prefill.
+
+    The pages are not in any block table. Each maps to (request id, number of the step's tokens
+    before the checkpoint).
+    """
     by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
     return {
         page: (name, tokens)
@@ -108,7 +110,7 @@ class Method:
     name: str
 
     def find(self) -> tuple[type, Any]:
-        """The class and its function."""
+        """Imports the class, and returns it together with the method's function."""
         owner = _name(self.module, self.owner)
         return owner, getattr(owner, self.name)
 
@@ -132,7 +134,7 @@ BIND_OFFLOADING: Final = _offloading("bind_kv_cache_manager")
 MATCH_OFFLOADING: Final = _offloading("get_num_new_matched_tokens")
 RESET_OFFLOADING: Final = _offloading("reset_cache")
 
-# Calls to the workers that have `weight` in their names, and only read.
+# These worker RPCs have `weight` in their names but do not modify the weights.
 LEAVE_WEIGHTS_ALONE: Final = (
     "compute_weight_checksums",
     "has_incomplete_weight_update",
@@ -143,7 +145,7 @@ LEAVE_WEIGHTS_ALONE: Final = (
 
 
 def early_page_writers(vllm_config: Any) -> list[Method]:
-    """Where this engine's runner zeroes and copies pages before it calls `handle_preemptions`."""
+    """Returns the model runner methods that zero or copy pages before `handle_preemptions`."""
     runners = []
     if runner_v2(vllm_config) and not _since(36):
         runners.append(("vllm.v1.worker.gpu.model_runner", "GPUModelRunner"))
@@ -153,7 +155,7 @@ def early_page_writers(vllm_config: Any) -> list[Method]:
 
 
 def plans_of(step: Any) -> Sequence[object]:
-    """What each connector has sent its workers for this step; a MultiConnector has several."""
+    """Returns the step's connector metadata as a list, with one entry for each connector."""
     given = step.kv_connector_metadata
     several = isinstance(given, _name(SHARE_REQUEST.module, "MultiKVConnectorMetadata"))
     return given.metadata if several else [given]
@@ -161,16 +163,16 @@ def plans_of(step: Any) -> Sequence[object]:
 
 # ---- the engine's configuration ------------------------------------------------------------------
 
-# From 0.35 on a layer's spec no longer says that a prompt attends to later tokens.
+# Non-causal models are listed by name, because layer specs do not mark them from vLLM 0.35 on.
 _NON_CAUSAL: Final = ("HrmTextForCausalLM", "NemotronForDecision")
 
 
 def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
-    """The values of one of vLLM's configurations, and the defaults of those that have one."""
+    """Returns the field values of a vLLM config dataclass, and the defaults that exist."""
     values, defaults = {}, {}
     for each in dataclasses.fields(config):
-        values[each.name] = getattr(config, each.name, None)  # Some are set late, or never.
-        # A default is the dataclass's own, or is wrapped in a field of pydantic.
+        values[each.name] = getattr(config, each.name, None)  # vLLM sets some fields late or never.
+        # A default is either on the dataclass field or wrapped in a pydantic Field.
         holder: Any = each.default if hasattr(each.default, "default_factory") else each
         if callable(holder.default_factory):
             defaults[each.name] = holder.default_factory()
@@ -180,21 +182,27 @@ def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
 
 
 def has_v1_runner() -> bool:
-    """Whether an engine of this release can be made to finish a step before it plans the next."""
+    """Returns whether this vLLM still has the V1 model runner.
+
+    Only that runner can be made to finish each step before the next one is scheduled.
+    """
     return not _since(34)
 
 
 def runner_v2(vllm_config: Any) -> bool:
-    """Whether the engine has the V2 model runner, or the one for CPUs that is made after it."""
+    """Returns whether the engine uses the V2 model runner, or the CPU runner modelled on it."""
     return not has_v1_runner() or bool(vllm_config.use_v2_model_runner)
 
 
 def promised_depth(vllm_config: Any) -> int:
-    """How many steps may be under way, if vLLM gives the promise of queued_steps.py; else 0."""
+    """Returns the maximum number of steps in flight, or 0 if loads must wait for queued steps.
+
+    queued_steps.py describes the guarantee from vLLM that lets a load skip this wait.
+    """
     if not _since(36):
         return 0
-    # An earlier pipeline stage copies a request's recurrent state some steps after the request has
-    # ended, and so does ReplaySSM after its step's output (`postprocess_sampled` in the runner).
+    # An early pipeline stage may still copy a request's recurrent state after the request ends.
+    # ReplaySSM also copies state after its step's output (see the runner's `postprocess_sampled`).
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -204,22 +212,26 @@ def promised_depth(vllm_config: Any) -> int:
 
 
 def ray_compiles_graph() -> bool:
-    """Whether Ray's executor is the one that passes on only the last stage's output."""
+    """Returns whether Ray uses its compiled graph, which forwards only the last stage's output."""
     return not _since(33) and not environment("VLLM_USE_RAY_V2_EXECUTOR_BACKEND")
 
 
 def environment(name: str) -> Any:
-    """One of vLLM's environment variables, as it reads it."""
+    """Returns the parsed value of one of vLLM's environment variables."""
     return getattr(importlib.import_module("vllm.envs"), name)
 
 
 def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, object]]:
-    """The values of the declared variables that are set and not `known`, and their defaults."""
+    """Returns the values and defaults of vLLM's environment variables that are set.
+
+    Variables in `known` are left out.
+    """
     values, defaults = {}, {}
     for name, read in _name("vllm.envs", "environment_variables").items():
         if name in os.environ and name not in known:
             values[name] = read()
-            given = os.environ.pop(name)  # Only its reader knows a variable's default.
+            # The only way to learn the default is to read the variable while it is unset.
+            given = os.environ.pop(name)
             try:
                 defaults[name] = read()
             finally:
@@ -228,12 +240,12 @@ def variables(known: Container[str]) -> tuple[dict[str, object], dict[str, objec
 
 
 def moe_backend(vllm_config: Any) -> str:
-    """The kernels that the user has chosen for the experts."""
+    """Returns the MoE kernel backend that the user has selected."""
     return str(vllm_config.kernel_config.moe_backend)
 
 
 def other_implementation(model_config: Any) -> str:
-    """The code that computes the model, unless it is what vLLM picks by default."""
+    """Returns the name of the model implementation, or "" if it is vLLM's default choice."""
     architectures, usual = model_config.architectures, copy.copy(model_config)
     if model_config.trust_remote_code and model_config.using_transformers_backend():
         built_in = hasattr(importlib.import_module("transformers"), architectures[0])
@@ -244,14 +256,14 @@ def other_implementation(model_config: Any) -> str:
     usual.model_impl = "auto"
     try:
         picked, _ = model_config.registry.inspect_model_cls(architectures, usual)
-    except ValueError:  # By default vLLM has no code for this model.
+    except ValueError:  # vLLM has no default implementation for this model.
         return str(model_config.model_impl)
     same = picked.architecture == model_config._model_info.architecture
     return "" if same else str(model_config.model_impl)
 
 
 def draft_keeps_kv(vllm_config: Any) -> bool:
-    """A method that is not known counts as one that does."""
+    """Returns whether speculative decoding keeps draft KV. Unknown methods are assumed to."""
     speculation = vllm_config.speculative_config
     if speculation is None:
         return False
@@ -261,14 +273,17 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Whether a hit needs the block after its end, since a draft's KV depends on the next token.
-    From 0.35 on vLLM's own hits do not, and it keeps states and windows only where those end."""
+    """Returns whether a hit also needs the next block, since draft KV depends on the next token.
+
+    From 0.35 on, vLLM's own hits do not need it. The connector must then do the same, because vLLM
+    keeps states and windows only where its own hits end.
+    """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
 
 
 def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
-    """False if the KV of a prefix depends on the tokens after it."""
+    """Returns False if the KV of a prefix depends on the tokens after it."""
     model = vllm_config.model_config
     if model.is_diffusion:
         return False
@@ -277,28 +292,30 @@ def is_causal(vllm_config: Any, kv_cache_config: Any) -> bool:
         specs = (layer.spec for layer in layers_of(kv_cache_config))
         return not any(spec.non_causal for spec in specs if isinstance(spec, full))
     prefix_lm = _name("vllm.model_executor.layers.attention", "PrefillPrefixLMAttention")
-    built = vllm_config.compilation_config.static_forward_context.values()  # in a worker
+    # The forward context contains layers only in a worker process.
+    built = vllm_config.compilation_config.static_forward_context.values()
     return model.architecture not in _NON_CAUSAL and not any(
         isinstance(layer, prefix_lm) for layer in built
     )
 
 
 def default_quantization(model_config: Any) -> Any:
-    """The `quantization_config` of an engine that names none."""
+    """Returns the `quantization_config` that vLLM uses if the user specifies none."""
     resolve = _name("vllm.config.quantization", "resolve_quantization_config")
     return resolve(model_config.quantization, None)
 
 
 def attention_facts(vllm_config: Any) -> object:
-    """Stands for the options by which the workers choose their attention backend."""
+    """Returns a value that represents the options by which workers pick an attention backend."""
     attention = vllm_config.attention_config
     return settings_of(attention)[0] if _since(34) else attention.compute_hash()
 
 
 # ---- kinds of KV ---------------------------------------------------------------------------------
 
-# The kinds whose pages the connector understands, by exact names. Up to 0.34 the spec's class is
-# the kind. From 0.35 on the spec has the form in memory, and a manager has the rules.
+# This table maps vLLM's exact class names to the KV kinds whose page layout is understood.
+# Up to vLLM 0.34, the spec class alone determines the KV kind.
+# From vLLM 0.35 on, the spec defines the memory layout and a manager defines the caching rules.
 _KINDS: Final = {
     "FullAttentionSpec": "full",
     "MLAAttentionSpec": "latent",
@@ -315,25 +332,29 @@ _KINDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """How a layer keeps its KV. Equal layers can share a group of the store."""
+    """Describes a layer's KV format. Layers with equal formats can share a KV group."""
 
-    name: str  # of its kind, in vLLM's words
-    kind: str | None  # the store's; None if the connector does not know its rules
-    spec: Any  # vLLM's, with the form of a page
+    name: str  # The name consists of vLLM's class names for this kind of KV.
+    kind: str | None  # `kind` is the store's KV kind, or None if the layer is unsupported.
+    spec: Any  # vLLM's KV cache spec describes the page layout.
     window_tokens: int = 0
-    has_snapshots: bool = False  # of a recurrent state
-    foreign: bool = False  # Its pages are opaque, and `kind` is the rule that its manager inherits.
+    has_snapshots: bool = False  # If true, vLLM keeps snapshots of the layer's recurrent state.
+    # If true, the pages are stored as opaque bytes, and `kind` is inferred from vLLM's manager.
+    foreign: bool = False
 
 
 def serves_any_kind() -> bool:
-    """Whether vLLM's managers say enough of a kind of KV that is not in `_KINDS`."""
+    """Returns whether this vLLM exposes enough to support KV kinds that are not in `_KINDS`."""
     return _since(36)
 
 
 def _inherited_kind(manager: Any) -> str | None:
-    """By the rule after which it gives pages back. With an unknown one a hit needs all blocks."""
+    """Infers the KV kind from the rule by which a vLLM cache manager frees pages.
+
+    An unknown rule is treated as full attention, where a hit needs every block.
+    """
     if issubclass(manager, _name(_MANAGERS, "CrossAttentionManager")):
-        return None  # Its pages hold an encoder's KV, which no prefix of the tokens names.
+        return None  # Cross-attention pages hold encoder KV, which a token prefix cannot identify.
     rules = {"SlidingWindowManager": "window", "ChunkedLocalAttentionManager": "chunk"}
     for name, kind in rules.items():
         if manager.get_num_skipped_tokens is _name(_MANAGERS, name).get_num_skipped_tokens:
@@ -360,19 +381,25 @@ def _layer(group: Any, spec: Any) -> Layer:
 
 
 def is_skipped(group: Any) -> bool:
-    """Whether no hit needs this group, since vLLM fills it again: a ring, or a replayed window."""
+    """Returns whether vLLM refills this group after a hit, so that it need not be stored.
+
+    Ring buffers and replayed sliding windows are such groups.
+    """
     return serves_any_kind() and not group.prefix_cacheable
 
 
 def is_draft_window(group: Any) -> bool:
-    """Whether only the window before a request's end is read, wherever its hit ends."""
+    """Returns whether the group is a DFlash draft model's sliding window.
+
+    Only the window at the end of the request is read, regardless of where the hit ends.
+    """
     return serves_any_kind() and issubclass(
         group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
     )
 
 
 def named_layers(group: Any) -> dict[str, Layer]:
-    """The layers that this process has of one of vLLM's KV cache groups, unless it is skipped."""
+    """Returns this process's layers of a vLLM KV cache group, or {} if the group is not stored."""
     if is_skipped(group):
         return {}
     if _since(35):
@@ -385,7 +412,7 @@ def named_layers(group: Any) -> dict[str, Layer]:
 
 
 def layers_of(kv_cache_config: Any) -> list[Layer]:
-    """Each kind of layer that the configuration tells of, once or more."""
+    """Returns the KV formats of the configuration's layers, possibly with duplicates."""
     groups = kv_cache_config.kv_cache_groups
     if _since(35):
         return [layer for group in groups for layer in named_layers(group).values()]
@@ -394,31 +421,31 @@ def layers_of(kv_cache_config: Any) -> list[Layer]:
 
 
 def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
-    """The memory of the engine's own KV cache, on all its ranks and stages."""
+    """Returns the size of the engine's own KV cache, summed over all ranks and stages."""
     parallel = vllm_config.parallel_config
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # Each tensor has the size of the first stage's whole allocation.
+    # Before vLLM 0.36, each tensor reports the size of the first stage's whole allocation.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
 
 def block_tokens(vllm_config: Any, group: Any) -> int:
-    """Of a block of one of vLLM's KV cache groups, with the pages of all context-parallel ranks."""
+    """Returns the tokens per block of a vLLM KV cache group, across all context-parallel ranks."""
     if not _since(35):
         return int(group.kv_cache_spec.block_size)
     return int(group.block_size * context_shards(vllm_config, group))
 
 
 def context_shards(vllm_config: Any, group_or_spec: Any) -> int:
-    """Among how many ranks the tokens of a block are dealt out."""
+    """Returns the number of context-parallel ranks among which a block's tokens are split."""
     ranks: int = vllm_config.parallel_config.decode_context_parallel_size
     return ranks if ranks > 1 and group_or_spec.dcp_sharded else 1
 
 
 def context_facts(vllm_config: Any) -> list[object]:
-    """What decides which rank has a token; nothing without context parallelism."""
+    """Returns the settings that assign tokens to ranks, or [] without context parallelism."""
     parallel = vllm_config.parallel_config
     if parallel.decode_context_parallel_size == 1:
         return []
@@ -427,20 +454,27 @@ def context_facts(vllm_config: Any) -> list[object]:
 
 
 def returns_routed_experts(vllm_config: Any) -> bool:
-    """vLLM then drops a hit that does not end with a block (`cap_external_hit`)."""
+    """Returns whether the engine outputs its routed experts.
+
+    In that mode, vLLM drops a hit that does not end at a block boundary (see `cap_external_hit`).
+    """
     return bool(getattr(getattr(vllm_config, "aux_output_config", None), "enabled", False))
 
 
 def is_same_on_all_ranks(spec: Any) -> bool:
-    """Whether vLLM promises that, apart from context parallelism."""
+    """Returns whether vLLM guarantees identical KV on all ranks, context parallelism aside."""
     return getattr(spec, "max_tp_shards", None) == 1
 
 
 def head_replicas() -> dict[tuple[str, int], int]:
-    """How many neighbouring ranks compute each KV head, by the name of the attention module and the
-    head's size. Only its projection knows that, and a connector is not shown the model."""
+    """Maps (attention module name, head size) to the number of ranks that share each KV head.
+
+    Only the QKV projection knows this number. A connector has no reference to the model, so the
+    modules are found through the garbage collector.
+    """
     module = _name("torch.nn", "Module")
-    frozen = gc.get_freeze_count()  # On CUDA, vLLM has frozen its objects, which hides them.
+    # On CUDA, vLLM freezes its objects, which hides them from `gc.get_objects`.
+    frozen = gc.get_freeze_count()
     gc.unfreeze()
     modules = [vars(each) for each in gc.get_objects() if issubclass(type(each), module)]
     if frozen:
@@ -453,34 +487,34 @@ def head_replicas() -> dict[tuple[str, int], int]:
 
 
 def group_facts(group: Any) -> object:
-    """Its text names the form and the rules of the group's pages."""
+    """Returns a value whose string form describes the group's page layout and caching rules."""
     return (group.manager_config, group.kv_cache_specs) if _since(35) else group.kv_cache_spec
 
 
 def is_unscaled(spec: Any) -> bool:
-    """Whether a page of attention has numbers alone, and no scales."""
+    """Returns whether an attention page holds only KV values, without quantisation scales."""
     modes = _name(_SPECS, "KVQuantMode")
     return spec.kv_quant_mode in (modes.NONE, modes.FP8_PER_TENSOR)
 
 
 def pages_of(layer: Any, num_pages: int) -> Any:
-    """A layer's memory by pages, also where its kernel splits each into smaller blocks."""
+    """Returns a layer's memory indexed by page, even if the kernel uses smaller blocks."""
     return _name(_SPECS, "group_kernel_blocks")(layer, num_pages)
 
 
 def cpu_attention_isa(spec: Any, cache_dtype: str) -> str:
-    """The instruction set for which the CPU backend packs these pages."""
+    """Returns the instruction set for which vLLM's CPU backend packs the pages."""
     isa_of = importlib.import_module("vllm.v1.attention.backends.cpu_attn")._get_attn_isa
     return str(isa_of(spec.dtype, spec.block_size, spec.head_size, cache_dtype))
 
 
 def conv_state_layout() -> str:
-    """The order of a convolution's state."""
+    """Returns the axis order that vLLM uses for Mamba's convolution state."""
     return str(_name("vllm.model_executor.layers.mamba.mamba_utils", "get_conv_state_layout")())
 
 
 def attention_backend(vllm_config: Any, layer: str) -> str:
-    """Its name. Only a worker knows it."""
+    """Returns the name of a layer's attention backend. This works only in a worker process."""
     module = vllm_config.compilation_config.static_forward_context[layer]
     return str(module.get_attn_backend().get_name())
 
@@ -489,84 +523,94 @@ def attention_backend(vllm_config: Any, layer: str) -> str:
 
 
 def block_extra_keys(request: Any, start: int, end: int, media: int) -> tuple[Any, int]:
-    """What vLLM hashes beside these tokens, and the number of the next block's first media item."""
+    """Returns vLLM's extra hash keys for tokens [start, end), and the next media item's index."""
     keys, media = _name(_HASHES, "generate_block_hash_extra_keys")(request, start, end, media)
     return keys, media
 
 
 def hit_tokens(kv_cache_config: Any) -> int | None:
-    """At which multiples a hit may end, if that can be inside a block."""
+    """Returns the token alignment of hits that end inside a block, or None if they cannot."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        return None  # vLLM cuts a hit that it replays to whole blocks.
+        return None  # When vLLM replays part of a prefix, it truncates hits to whole blocks.
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Where vLLM's own cache keeps a window: at each multiple of an interval (None: everywhere;
-    0: at none), and before these tokens."""
+    """Returns (interval, token positions) at which vLLM's own cache keeps a sliding window.
+
+    Windows are kept at the positions, and at every multiple of the interval. An interval of None
+    means everywhere, and 0 means only at the positions.
+    """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
     return kv_cache_config.prefix_cache_retention_interval, boundaries
 
 
 def mark_fork(request: Any, tokens: int) -> None:
-    """Makes vLLM keep the states and windows at a prefix that other requests have too."""
+    """Makes vLLM keep the recurrent states and sliding windows at the end of a shared prefix."""
     if _since(36):
         request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
 
 
 def free_unread_pages(connector: Any, table: int, request: Any) -> None:
-    """Gives back the pages of a draft's window that come before those which the request reads."""
+    """Frees the draft model's pages that lie before the sliding window that the request reads."""
     manager = connector._kv_cache_manager.coordinator.single_type_managers[table]
     manager.remove_skipped_blocks(request.request_id, request.num_tokens)
 
 
 def page_tables(connector: Any, request: Any) -> tuple[list[int], ...]:
-    """The request's pages in each of vLLM's groups."""
+    """Returns the request's block table for each of vLLM's KV cache groups."""
     return tuple(connector._kv_cache_manager.get_block_ids(request.request_id))
 
 
 def keeps_answers() -> bool:
-    """Whether vLLM's own cache says of a page which tokens it holds, also after their request."""
+    """Returns whether vLLM records which tokens a cached page holds after its request has ended."""
     return _since(36)
 
 
 def cached_tokens(block_pool: Any, page: int) -> int | None:
-    """At which token the page's KV ends, if vLLM's own cache has it. REQUIRES: `keeps_answers`."""
+    """Returns the token position at which a page's KV ends, or None if vLLM has not cached it.
+
+    REQUIRES: `keeps_answers()` is true.
+    """
     tokens: int | None = block_pool.blocks[page].block_hash_num_tokens
     return tokens
 
 
 def pool_is_empty(block_pool: Any) -> bool:
-    """Whether vLLM's own cache has no KV, and no request has a page."""
-    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1  # The null page.
+    """Returns whether vLLM's prefix cache is empty and no request holds a page."""
+    # One page is subtracted because vLLM's null page is never free.
+    unused = block_pool.get_num_free_blocks() == block_pool.num_gpu_blocks - 1
     return bool(unused and not len(block_pool.cached_block_hash_to_block))
 
 
 def uncache_pages(connector: Any, pages: set[int]) -> None:
-    """Takes them out of vLLM's own prefix cache."""
+    """Removes the pages from vLLM's own prefix cache."""
     connector._kv_cache_manager.evict_blocks(pages)
 
 
 def encoder_has_outputs(engine_core: Any) -> bool:
-    """Whether vLLM's encoder cache has any."""
+    """Returns whether vLLM's encoder cache holds any outputs."""
     return bool(engine_core.scheduler.encoder_cache_manager.cached)
 
 
 def hit_sources() -> Any:
-    """vLLM's `CacheHitSource`, which 0.31 lacks and never asks for."""
+    """Returns vLLM's `CacheHitSource` enum. vLLM 0.31 lacks it, but never needs it either."""
     return _name("vllm.v1.metrics.cache_hit_source", "CacheHitSource")
 
 
 def access_in_process() -> Any:
-    """vLLM's `KVCacheAccess` for any allocation. Releases before 0.34 lack it and never ask."""
+    """Returns `KVCacheAccess.IN_PROCESS`, which works with any kind of KV allocation.
+
+    vLLM releases before 0.34 lack this enum, but never ask for it.
+    """
     return _name("vllm.config.kv_transfer", "KVCacheAccess").IN_PROCESS
 
 
 def register_connector(name: str, module: str) -> None:
-    """Makes the class of that name known to `--kv-transfer-config`."""
+    """Registers the connector class `name` from `module` for use in `--kv-transfer-config`."""
     _name(f"{_CONNECTORS}.factory", "KVConnectorFactory").register_connector(name, module, name)
 
 
@@ -575,7 +619,7 @@ def register_connector(name: str, module: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class EventGroup:
-    """What events say of one of vLLM's KV cache groups."""
+    """The properties of a vLLM KV cache group that appear in its KV events."""
 
     block_size: int
     kind: str
@@ -583,7 +627,7 @@ class EventGroup:
 
 
 def event_groups(vllm_config: Any, kv_cache_config: Any) -> list[EventGroup]:
-    """Also looks for the other names that events need."""
+    """Returns each group's event properties, and checks that vLLM has the event functions."""
     for name in ("maybe_convert_block_hash", "to_event_extra_keys"):
         _name(_HASHES, name)
     return [_event_group(vllm_config, group) for group in kv_cache_config.kv_cache_groups]
@@ -601,7 +645,7 @@ def _event_group(vllm_config: Any, group: Any) -> EventGroup:
 
 
 def hash_tokens(vllm_config: Any, kv_cache_config: Any) -> int:
-    """How many tokens each of a request's block hashes covers."""
+    """Returns how many tokens each of a request's block hashes covers."""
     if not _since(32):
         return int(_name(_HASHES, "resolve_kv_cache_block_sizes")(kv_cache_config, vllm_config)[1])
     first = kv_cache_config.kv_cache_groups[0]
@@ -609,12 +653,12 @@ def hash_tokens(vllm_config: Any, kv_cache_config: Any) -> int:
 
 
 def event_hash(block_hash: Any) -> Any:
-    """As vLLM's own events have it."""
+    """Converts a block hash to the format of vLLM's own KV events."""
     return _name(_HASHES, "maybe_convert_block_hash")(block_hash)
 
 
 def event_extra_keys(extra: Any) -> Any:
-    """As vLLM's own events have them."""
+    """Converts extra hash keys to the format of vLLM's own KV events."""
     return _name(_HASHES, "to_event_extra_keys")(extra)
 
 
@@ -622,22 +666,31 @@ def event_extra_keys(extra: Any) -> Any:
 
 
 def lora_manager(worker_wrapper: Any) -> Any:
-    """None if the runner has none. No adapter's bytes are known then, so none is cached."""
+    """Returns the model runner's LoRA manager, or None if it has none.
+
+    Without a manager, adapters cannot be hashed, so requests that use them are not cached.
+    """
     return getattr(worker_wrapper.worker.model_runner, "lora_manager", None)
 
 
 def resident_adapter(manager: Any, lora_id: int) -> Any:
-    """It leaves the order of vLLM's LRU alone, which must be the same in all workers."""
+    """Returns the loaded LoRA adapter with this id, or None.
+
+    The lookup does not update vLLM's LRU order, which must stay the same in all workers.
+    """
     return manager._adapter_manager._registered_adapters.cache.get(lora_id)
 
 
 def read_adapter(manager: Any, lora_request: Any) -> Any:
-    """Loads it, and does not register it."""
+    """Loads a LoRA adapter without registering it with vLLM."""
     return getattr(manager, LOAD_ADAPTER.name)(lora_request)
 
 
 def comes_from_files(lora_request: Any) -> bool:
-    """A trainer's subclass carries its tensors, whatever its path holds."""
+    """Returns whether the LoRA adapter is loaded from the files at its path.
+
+    A trainer's subclass of `LoRARequest` carries its own tensors instead.
+    """
     return type(lora_request) is _name("vllm.lora.request", "LoRARequest")
 
 
@@ -645,7 +698,7 @@ def comes_from_files(lora_request: Any) -> bool:
 
 
 def tiering() -> SimpleNamespace:
-    """The classes and functions of vLLM's interface for tiers, which it calls experimental."""
+    """Returns the classes and functions of vLLM's experimental interface for offload tiers."""
     base = "Locality LookupResult Medium OffloadPolicy get_offload_group_idx make_offload_key"
     names = {name: _name("vllm.v1.kv_offload.base", name) for name in base.split()}
     names |= {name: _name(_TIERING, name) for name in ("JobResult", "SecondaryTierManager")}
@@ -654,31 +707,31 @@ def tiering() -> SimpleNamespace:
 
 
 def take_tier_arguments(given: dict[str, Any]) -> dict[str, Any]:
-    """Takes out of a tier's keyword arguments those that are for its base class."""
+    """Removes the keyword arguments for the tier's base class from `given`, and returns them."""
     names = ["offloading_spec", "parent_ctx" if _since(36) else "primary_kv_view", "tier_type"]
     names += ["backpressure_detector", *["access_mode"] * _since(35)]
     return {name: given.pop(name) for name in names if name in given}
 
 
 def claim_rows(job: Any) -> bool:
-    """Gives a load its rows in the CPU tier. False if there are none, or it has been called off."""
+    """Allocates CPU-tier rows for a load. Returns False if none are free or it was cancelled."""
     return not _since(36) or bool(job.materialize())
 
 
 def tiers_of(connector: Any) -> Any:
-    """The secondary tiers of an `OffloadingConnector`. One with only a CPU tier has none."""
+    """Returns the secondary tiers of an `OffloadingConnector`, if it has any."""
     return getattr(connector.scheduler.manager, "secondary_tiers", ())
 
 
 @dataclass(frozen=True, slots=True)
 class Offloading:
-    """What a tier needs of the `OffloadingConnector` that has made it."""
+    """The parts of vLLM's `OffloadingConnector` that `KvstoreTier` needs."""
 
     vllm_config: Any
     kv_cache_config: Any
-    config: Any  # vLLM's `OffloadingConfig`
-    groups: dict[int, Any]  # by their numbers in the keys
-    rows: memoryview  # of the CPU tier
+    config: Any  # `config` is vLLM's `OffloadingConfig`.
+    groups: dict[int, Any]  # The KV groups are indexed by the group number in offload keys.
+    rows: memoryview  # `rows` is the CPU tier's memory, with one row per chunk.
     cpu_tier: Any
 
     def cpu_tier_is_empty(self) -> bool:
@@ -686,7 +739,7 @@ class Offloading:
 
 
 def offloading_of(connector: Any, tier: Any) -> Offloading:
-    """REQUIRES: the connector is the scheduler's."""
+    """Collects what the tier needs from `connector`, which must be the scheduler-side one."""
     return Offloading(
         connector._vllm_config,
         connector._kv_cache_config,
@@ -698,5 +751,5 @@ def offloading_of(connector: Any, tier: Any) -> Offloading:
 
 
 def is_only_tier(tier: Any) -> bool:
-    """Whether its connector has no other secondary tier."""
+    """Returns whether `tier` is the only secondary tier of its connector."""
     return len(tier._offloading_spec.secondary_tier_configs) == 1

@@ -1,4 +1,4 @@
-"""What a vLLM block's keys depend on beside its tokens: the weights, and a request's extras."""
+"""Computes the inputs of block keys other than the tokens: weights, settings and extra keys."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ from kvstore.integrations.weights import (
 )
 
 _log = init_logger("vllm.kvstore")
-_VOLATILE: Final = ("transformers_version", "_name_or_path")  # of a model's config
-_FROM_OTHER_PROCESSES: Final = ("ipc_cache", "model_share", "modelexpress")  # load formats
+# These fields of a model's config can differ between copies of the same model.
+_VOLATILE: Final = ("transformers_version", "_name_or_path")
+# These load formats take the weights from another process instead of from files.
+_FROM_OTHER_PROCESSES: Final = ("ipc_cache", "model_share", "modelexpress")
 _MEDIA_SETTINGS: Final = (
     *("mm_processor_kwargs", "media_io_kwargs", "video_pruning_rate"),
     *("mm_encoder_attn_dtype", "mm_encoder_fp8_scale_path"),
@@ -32,10 +34,11 @@ _MEDIA_SETTINGS: Final = (
 
 
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
-    """A fingerprint of the weights, and of what else the numbers depend on. `named` stands for the
-    weight files, and `draft_name` for the paths by which vLLM knows a draft model.
+    """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    Only the scheduler calls it: building a model changes the configuration in the workers.
+    If given, `named` replaces the weight files and `draft_name` replaces the draft model's paths.
+    Only the scheduler may call this, because building the model modifies the configuration in the
+    workers.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     if load.load_format in _FROM_OTHER_PROCESSES and not named:
@@ -47,14 +50,15 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     load_format = None if VLLM.is_literal(version) else str(load.load_format)
     more = [("config", config), ("--quantization", str(model.quantization))]
     more.append(("--kv-cache-dtype", cache_dtype(vllm_config)))
-    if "longrope" in config:  # it chooses its factors by this
+    if "longrope" in config:  # LongRoPE's scaling factors depend on the maximum model length.
         more.append(("--max-model-len", str(model.max_model_len)))
     more += setting_facts(_overrides(model))
     more += [("vLLM's release", fact) for fact in VLLM.namespace_facts(version)]
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
         speculation = vllm_config.speculative_config
-        draft = speculation.draft_model_config  # its layers' KV is stored with the model's
+        # The draft model matters because its KV is stored together with the target model's.
+        draft = speculation.draft_model_config
         more += [
             ("the draft's method", speculation.method),
             ("the draft's name", draft_name or model_name(draft.model)),
@@ -67,7 +71,8 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
         name = ('the option "weights"', named) if named else ("--seed", f"dummy {model.seed}")
         found = identity_of(None, [name, *more])
     else:
-        if model.model_weights:  # Some loaders read this place, and not the model's folder.
+        # Some loaders read the weights from `model_weights` instead of the model's folder.
+        if model.model_weights:
             more += setting_facts([f"model_weights={model.model_weights}"])
         found = identity_of(_folder(model, load), more, load_format)
     del found.facts["config"]
@@ -75,7 +80,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
 
 
 def cache_dtype(vllm_config: Any) -> str:
-    """The KV's dtype as keys have it: in the later releases, by one name for each."""
+    """Returns the KV cache dtype for block keys. After vLLM 0.36, aliases are normalised."""
     given = str(vllm_config.cache_config.cache_dtype)
     if VLLM.is_literal(internals.version()):
         return given
@@ -84,7 +89,7 @@ def cache_dtype(vllm_config: Any) -> str:
 
 
 def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identity:
-    """Adds the environment variables that separate this process or a worker."""
+    """Extends the fingerprint with the KV-affecting environment variables of all processes."""
     if not (variables := _logged(sorted({*separating_variables(), *of_workers}))):
         return weights
     facts = dict(setting_facts(variables)) | weights.facts
@@ -93,13 +98,17 @@ def with_variables(weights: Identity, of_workers: Iterable[str] = ()) -> Identit
 
 def _logged(settings: list[str]) -> list[str]:
     if settings:
-        names = ", ".join(setting.partition("=")[0] for setting in settings)  # Some are secret.
+        # Only the names are logged, because a value may be a secret.
+        names = ", ".join(setting.partition("=")[0] for setting in settings)
         _log.info("only engines with the same %s share this one's blocks", names)
     return settings
 
 
 def _overrides(model: Any) -> list[str]:
-    """Rare settings. Each counts only where it is set, so that all other keys stay as they are."""
+    """Returns `name=value` for rarely used model overrides.
+
+    Unset overrides are omitted, so that the keys of all other engines stay unchanged.
+    """
     settings = {name: getattr(model, name) for name in ("code_revision", "model_class_overrides")}
     if model.quantization_config != internals.default_quantization(model):
         settings["quantization_config"] = model.quantization_config
@@ -113,10 +122,14 @@ def _without_paths(fields: Any) -> Any:
 
 
 def _config_text(model: Any, *, nested_paths: bool = True) -> str:
-    """An EAGLE draft's configuration contains another one, and that its path."""
+    """Returns the model's configuration as JSON, without its path and transformers version.
+
+    An EAGLE draft's configuration nests another one, whose path is kept only with `nested_paths`.
+    """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    if "attn_temperature_tuning" in text_fields:  # Llama 4's workers decide this as they load
+    # Llama 4's workers set this field while loading, so the scheduler derives the same value.
+    if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
         text_fields["attn_temperature_tuning"] = tuning
@@ -125,7 +138,7 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
 
 
 def _folder(model: Any, load: Any) -> Path:
-    """Where vLLM has the weight files. Nothing is downloaded."""
+    """Returns the local folder that holds the weight files, without downloading anything."""
     if Path(model.model).is_dir():
         return Path(model.model)
     where = {"revision": model.revision, "cache_dir": load.download_dir, "local_files_only": True}
@@ -136,9 +149,9 @@ def _folder(model: Any, load: Any) -> Path:
             return Path(in_modelscope(model.model, **where))
         from huggingface_hub import snapshot_download
 
-        # The hub lists files that vLLM leaves out, and would call the snapshot incomplete.
+        # vLLM skips some files, so without `ignore_patterns` the snapshot would seem incomplete.
         return Path(snapshot_download(model.model, ignore_patterns="*", **where))
-    except Exception as error:  # each hub has errors of its own
+    except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(
             f"the weight files of {model.model} are not found on the scheduler's host ({error}); "
             'name the weights yourself, by "weights" in kv_connector_extra_config'
@@ -146,7 +159,7 @@ def _folder(model: Any, load: Any) -> Path:
 
 
 def media_are_counted(vllm_config: Any) -> bool:
-    """Whether vLLM names images and other media by a counter that starts again in each process."""
+    """Returns whether vLLM identifies media by a per-process counter instead of a content hash."""
     media = vllm_config.model_config.multimodal_config
     return bool(
         media
@@ -156,7 +169,7 @@ def media_are_counted(vllm_config: Any) -> bool:
 
 
 def media_settings(vllm_config: Any) -> str:
-    """vLLM's hash of an image covers the request's settings, but not these of the engine."""
+    """Returns the engine-wide media settings as JSON, since vLLM's image hashes omit them."""
     media = vllm_config.model_config.multimodal_config
     if media is None:
         return ""
@@ -168,7 +181,7 @@ def media_settings(vllm_config: Any) -> str:
 
 
 def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] | None] | None:
-    """By vLLM's own rule: salt, adapter, images and embeddings of each block of `size` tokens."""
+    """Returns vLLM's extra hash keys (salt, LoRA, media, embeddings) per block of `size` tokens."""
     if (
         not (request.mm_features or request.lora_request or request.cache_salt)
         and request.prompt_embeds is None
@@ -182,7 +195,7 @@ def extra_keys(request: Any, blocks: range, size: int) -> list[tuple[Any, ...] |
 
 
 class RequestKeys:
-    """What a request's blocks depend on beside their tokens and the namespace."""
+    """Computes the request-specific inputs of block keys, such as the LoRA digest and media."""
 
     def __init__(self, vllm_config: Any) -> None:
         self._media_counted = media_are_counted(vllm_config)
@@ -191,8 +204,11 @@ class RequestKeys:
         self._media_settings = media_settings(vllm_config)
 
     def end(self, request: Any) -> int | None:
-        """The first token that keys cannot cover, if there is one. An encoder's output that an
-        adapter has changed comes from a cache of vLLM that knows only the adapter's name."""
+        """Returns the position of the first token that cannot be cached, or None if all can.
+
+        Caching stops at the first media item if vLLM does not hash media, or if LoRA applies to the
+        encoder, whose cache identifies adapters only by name.
+        """
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:
             return int(min(feature.mm_position.offset for feature in request.mm_features))
@@ -201,7 +217,10 @@ class RequestKeys:
     def extra(
         self, request: Any, blocks: range, size: int, adapter: bytes
     ) -> list[bytes | None] | None:
-        """For each block of `size` tokens. `adapter` is the digest of the request's, if any."""
+        """Returns the encoded extra keys for each block of `size` tokens, or None without any.
+
+        `adapter` is the digest of the request's LoRA adapter, if it has one.
+        """
         named = extra_keys(request, blocks, size)
         if not named:
             return None

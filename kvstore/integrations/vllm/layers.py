@@ -1,9 +1,11 @@
-"""The loads and saves of one step that go layer by layer, by vLLM's names of its layers.
+"""Runs the layer-wise loads and saves of one step, using vLLM's layer names.
 
-    load() → wait_for(layer) before each attention → end_loads()
-    save() → computed(layer) after each attention → end_save()
+1. `load` and `save` start the transfers.
+2. `wait_for` is called before each attention layer, and `computed` after it.
+3. `end_loads` and `end_save` finish the transfers.
 
-vLLM calls between attention layers only, so recurrent states go at the step's end. One thread.
+vLLM calls the connector only around attention layers, so recurrent states are saved at the end of
+the step. The class is not thread-safe.
 """
 
 from __future__ import annotations
@@ -16,17 +18,21 @@ from kvstore.integrations.vllm.plan import Move
 
 
 class StepLayers:
-    """`hooked` is false once vLLM has computed a layer without waiting for its load."""
+    """Tracks the layer-wise transfers of the current step.
+
+    `hooked` becomes false once vLLM has computed a layer without waiting for its load.
+    """
 
     def __init__(self) -> None:
         self.hooked = True
-        self._places: dict[str, tuple[int, int]] = {}  # group, and number within it
+        # `_places` maps a layer name to its KV group and its index within that group.
+        self._places: dict[str, tuple[int, int]] = {}
         self._loads: list[tuple[int, kvstore.LayerLoad]] = []
         self._waited: set[str] = set()
         self._saves: dict[int, list[tuple[int, kvstore.LayerSave]]] = {}
 
     def name(self, groups: Mapping[int, Sequence[str]]) -> None:
-        """The layers of each group, in the order of its blocks."""
+        """Registers each group's layer names, in the order in which a block stores the layers."""
         self._places = {
             name: (group, layer)
             for group, names in groups.items()
@@ -34,42 +40,48 @@ class StepLayers:
         }
 
     def load(self, cache: kvstore.GroupCache, move: Move) -> None:
-        """Begins it."""
+        """Starts a layer-wise load."""
         self._loads += cache.load_layers(move.keys, move.spans, tag=move.request)
 
     def wait_for(self, name: str) -> None:
-        """Returns when the layer has come, or will not."""
-        if not self._loads or name not in self._places:  # or it shares an earlier layer's KV
+        """Blocks until the layer's KV has been loaded, or its load has failed."""
+        # A layer that is not in `_places` shares the KV of an earlier layer.
+        if not self._loads or name not in self._places:
             return
         self._waited.add(name)
         group, layer = self._places[name]
         for of, load in self._loads:
             if of == group:
-                with contextlib.suppress(Exception):  # of whatever kind: `drain` reports it
+                # Errors are ignored here because `GroupCache.drain` reports the failed load.
+                with contextlib.suppress(Exception):
                     load.wait_layer(layer)
 
     def end_loads(self) -> bool:
-        """Whether each layer was waited for before it was used."""
+        """Ends the step's loads, and returns whether vLLM waited for every layer."""
         if self._loads and self._waited != self._places.keys():
             self.hooked = False
         self._loads, self._waited = [], set()
         return self.hooked
 
     def save(self, cache: kvstore.GroupCache, number: int, move: Move) -> None:
-        """Begins it."""
+        """Starts a layer-wise save."""
         self._saves[number] = cache.save_layers(move.keys, move.spans, tag=number, node=move.node)
 
     def computed(self, name: str) -> None:
-        """Sends this layer of all saves. One that cannot be sent is left for `end_save`."""
+        """Sends a computed layer for all open saves. `end_save` retries any that fail."""
         group, layer = self._places.get(name, (-1, 0))
         for saves in self._saves.values():
             for of, save in saves:
                 if of == group and layer in save.missing:
-                    with contextlib.suppress(Exception):  # of whatever kind: the step goes on
+                    # A failed save must not interrupt the forward pass.
+                    with contextlib.suppress(Exception):
                         save.layer(layer)
 
     def end_save(self, number: int, *, keep: bool) -> int:
-        """Sends the layers that are left and commits, or aborts; returns the blocks it saves."""
+        """Sends the remaining layers and commits the save, or aborts it if `keep` is false.
+
+        Returns the number of blocks that are being saved.
+        """
         saves = [save for _, save in self._saves.pop(number)]
         for save in saves:
             if keep:

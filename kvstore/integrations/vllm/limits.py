@@ -1,6 +1,7 @@
-"""What one request may load and save, by the names of vLLM's offloading in `kv_transfer_params`.
+"""Parses the per-request load and save limits in `kv_transfer_params`.
 
-The parameters come from clients, so anything may stand in them. Pure values.
+The limits have the same names as in vLLM's own offloading. They come from clients, so they may
+contain anything. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -11,27 +12,32 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-SLIP: Final = 0.9  # A name at least this similar to a limit's is a typo, and counts as 0.
+# A parameter name at least this similar to a limit's name is a typo, and sets that limit to 0.
+SLIP: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """`given` has the limits that the request names. Those in `invalid` count as 0 there."""
+    """A request's token limits. Those listed in `invalid` were malformed, and are 0 in `given`."""
 
     given: dict[str, int] = field(default_factory=dict)
     invalid: tuple[str, ...] = ()
 
     def load_end(self, computed: int, end: int) -> int:
-        """Where a load up to `end` must stop, if vLLM's own cache has `computed` tokens."""
+        """Caps a load's `end` token at `max_load_tokens` past the `computed` tokens vLLM has."""
         return min(end, computed + self.given.get(LOAD, end))
 
     def save_end(self, end: int) -> int:
-        """Where a save up to `end` must stop."""
+        """Caps a save's `end` token at `max_offload_tokens`."""
         return min(end, self.given.get(OFFLOAD, end))
 
 
 def read_limits(params: object) -> Limits:
-    """A scheduler cannot refuse a request, and a mistyped limit must not let a prompt in."""
+    """Parses a request's limits, treating a malformed or misspelled limit as 0.
+
+    The scheduler cannot reject the request, and a typo must not cause a private prompt to be
+    stored.
+    """
     if not isinstance(params, dict):
         return Limits()
     given = {name: params[name] for name in (LOAD, OFFLOAD) if params.get(name) is not None}

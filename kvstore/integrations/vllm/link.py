@@ -1,9 +1,11 @@
-"""How the connector's scheduler comes by its store, and what it tells the operator about it.
+"""Opens the store for the connector's scheduler, and logs the state of that connection.
 
-    start: fingerprint, private node → first step: workers describe their groups → Setup → store
+1. At startup, the scheduler fingerprints the weights and starts a private node if needed.
+2. In the first step, the workers describe their KV groups.
+3. The scheduler derives the namespace, opens the store, and sends the workers a `Setup`.
 
-The workers know the layers and their memory, the scheduler knows the weights. So the scheduler
-alone puts the namespace together, and all processes use that one.
+Only the workers know the layers and their memory, and only the scheduler knows the weights. The
+scheduler combines both, and all processes use the resulting namespace.
 """
 
 from __future__ import annotations
@@ -37,12 +39,16 @@ from kvstore.integrations.vllm.plan import Setup, WorkerGroups
 from kvstore.integrations.weights import model_name
 from kvstore.paged.groups import GroupKeys
 
-_log = init_logger("vllm.kvstore")  # below "vllm", whose lines are shown
-_DESCRIBE_STEPS_MAX: Final = 1000  # one is enough, or one for each pipeline stage
+_log = init_logger("vllm.kvstore")  # vLLM only shows the output of loggers under "vllm".
+# Workers normally describe their KV groups within one step per pipeline stage.
+_DESCRIBE_STEPS_MAX: Final = 1000
 
 
 class Link:
-    """The scheduler's store, once all workers have described their groups. One thread."""
+    """Owns the scheduler's store, which opens once all workers have described their KV groups.
+
+    Only the scheduler's thread may use it.
+    """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
@@ -56,7 +62,7 @@ class Link:
         self._weights = weights_of(vllm_config, options.weights, options.draft)
         self._memory = memory = self._private_memory(kv_cache_config)
         self._node = PrivateNode(memory) if memory else None
-        # Asking raises for a bad address or a wrong token now, while the engine is still starting.
+        # Querying the size now makes a bad address or a wrong token fail during engine startup.
         self._store_bytes = (
             memory.dram_bytes + memory.ssd_bytes * len(memory.ssd_folders)
             if memory
@@ -70,15 +76,19 @@ class Link:
         self._answers = True
         self._described: kvstore.Store | None = None
         self.store: kvstore.Store | None = None
-        self.groups: list[tuple[int, kvstore.KVGroup]] = []  # each with vLLM's page table
-        self.others: list[kvstore.Store] = []  # of the other splits into pipeline stages
-        self.splits: Splits | None = None  # if there are such
+        # Each entry pairs the index of a vLLM page table with a KV group of the store.
+        self.groups: list[tuple[int, kvstore.KVGroup]] = []
+        # There is one store for each other pipeline split that the engine loads from.
+        self.others: list[kvstore.Store] = []
+        # `splits` is None unless there are other pipeline splits.
+        self.splits: Splits | None = None
 
     def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
         memory = self._options.private
         if memory is None or not self._options.sizes_private:
             return memory
-        if self._config.model_config.enable_sleep_mode:  # A sleep moves the weights to the host.
+        # The pool stays small because sleep mode needs host memory for the weights.
+        if self._config.model_config.enable_sleep_mode:
             return replace(memory, dram=PRIVATE_BYTES_MIN)
         share = self._config.cache_config.gpu_memory_utilization or 1
         cache_bytes = internals.cache_bytes(self._config, kv_cache_config)
@@ -87,11 +97,14 @@ class Link:
 
     @property
     def ready(self) -> bool:
-        """Whether the workers have been told, or are told in the step that is being planned."""
+        """Returns whether the store is open and its `Setup` has been sent to the workers."""
         return self.store is not None and self._setup is None
 
     def hear(self, workers: list[WorkerGroups]) -> None:
-        """Opens the store with the last description. Raises InvalidArgument and NodeRefused."""
+        """Records the workers' KV groups, and opens the store once all workers have reported.
+
+        Raises InvalidArgument or NodeRefused.
+        """
         self._workers |= {(worker.stage, worker.rank): worker for worker in workers}
         if self.store is not None or len(self._workers) < self.num_workers:
             return
@@ -129,7 +142,7 @@ class Link:
             self.splits = Splits([self.store, *self.others], groups)
 
     def _form_facts(self) -> dict[str, str]:
-        """What the groups depend on, for `kvstore explain`."""
+        """Returns the settings that determine the KV groups, for `kvstore explain`."""
         groups = [group for _, group in self.groups]
         facts = {
             "--block-size": sorted({group.block_tokens for group in groups}),
@@ -145,7 +158,10 @@ class Link:
     def _other_splits(
         self, spec: kvstore.GroupSpec, own: list[HeldGroup]
     ) -> dict[tuple[int, ...], tuple[kvstore.GroupSpec, list[HeldGroup]]]:
-        """Each differs from our own spec only in its groups. The option may name our own too."""
+        """Returns the spec and KV groups of each split in "pipeline_splits", except our own.
+
+        Each spec differs from this engine's only in its groups.
+        """
         others, known = {}, {spec.namespace_id}
         for split in self._options.pipeline_splits:
             groups = groups_of_split(own, split)
@@ -169,23 +185,28 @@ class Link:
                 )
 
     def take_setup(self) -> Setup | None:
-        """What the workers must be told, once."""
+        """Returns the `Setup` for the workers once after the store opens, and None otherwise."""
         setup, self._setup = self._setup, None
         return setup
 
     def _capacities(self, spec: kvstore.BlockSpec) -> Capacities:
-        """The tokens leave out a hybrid model's snapshots, whose number the traffic decides."""
+        """Returns the capacities of the store and of the engine's own cache.
+
+        The bytes per token exclude a hybrid model's state snapshots, whose number depends on the
+        traffic.
+        """
         keys, of_tables = GroupKeys(spec), Counter[int]()
         of_attention = of_all = 0.0
         for number, (table, group) in enumerate(self.groups):
             shard_bytes = group.block_spec(self._ranks).block_bytes
-            assert shard_bytes is not None  # A group's blocks have a size.
+            assert shard_bytes is not None  # The blocks of a KV group always have a fixed size.
             block_bytes = shard_bytes * keys.own_size(number)
             of_tables[table] += block_bytes
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # The tables share the pages. States are apart on each rank, so they would overstate them.
+        # All page tables draw from one pool of pages, so the largest page size is used.
+        # Recurrent states are excluded, since storing them per rank would overstate the page size.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         page_bytes = max(of_tables[table] for table in tables)
         return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)
@@ -193,7 +214,7 @@ class Link:
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # The replicas of a dense model are not told how many they are, but each knows its number.
+        # A dense model's data-parallel replicas know their own index, but not the replica count.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "
@@ -244,7 +265,10 @@ class Link:
             )
 
     def identity(self) -> dict[str, str]:
-        """What a conductor must know to find this engine's blocks (docs/conductor.md)."""
+        """Returns the metric labels by which a conductor finds this engine's blocks.
+
+        See docs/conductor.md.
+        """
         assert self.store is not None
         keys = GroupKeys(self.store.spec)
         numbers = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
@@ -257,7 +281,7 @@ class Link:
         }
 
     def note_match(self, *, answered: bool, why: str = "") -> None:
-        """An operator should hear when the store stops answering, and when it is back."""
+        """Logs when the store stops answering prefix matches, and when it recovers."""
         assert self.store is not None
         if answered and not self._answers:
             _log.info("the store answers, by transport %s", self.store.transport)
@@ -273,13 +297,17 @@ class Link:
             self._answers = False
 
     def tend(self) -> None:
-        """Once a step: collects matches that nobody waits for, and relays the node's log."""
+        """Does the housekeeping of each step.
+
+        It collects abandoned matches, forwards the private node's log, and restarts that node if it
+        has exited.
+        """
         if self.store is not None:
             for store in (self.store, *self.others):
                 store.drain()
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
-        else:  # else every request would wait for ever
+        else:  # Without the workers' reports, every request would wait forever.
             raise KvstoreError(
                 f"of {self.num_workers} workers only (stage, rank) {sorted(self._workers)} have "
                 "described their KV; this executor does not pass their reports on, so use "
@@ -292,11 +320,11 @@ class Link:
                 _log.warning("the private node has ended, and is started again")
                 try:
                     self._node.restart()
-                except (KvstoreError, OSError) as error:  # it is tried again in a minute
+                except (KvstoreError, OSError) as error:  # The restart is retried in a minute.
                     _log.warning("%s", error)
 
     def close(self) -> None:
-        """Ends the private node too."""
+        """Closes all stores and stops the private node."""
         if self.store is not None:
             for store in (self.store, *self.others):
                 store.close()
@@ -307,8 +335,8 @@ class Link:
 
 
 def _machine() -> str:
-    """As nodes name theirs to the master: the same in all containers of a host."""
+    """Returns the boot id, which identifies this host to the master even across containers."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:  # then only the option "node" can say which node is this engine's
+    except OSError:  # Without a boot id, only the "node" option can identify this engine's node.
         return ""

@@ -1,9 +1,9 @@
-"""The scheduler's side of LoRA: the digest in a request's keys, which only the workers know.
+"""Obtains each request's LoRA adapter digest from the workers, for use in its block keys.
 
-vLLM's own cache knows an adapter by its name and path. Once other bytes have run under these, a hit
-there may have KV of the earlier ones, and what is computed on top of it must not be saved.
+vLLM's prefix cache identifies an adapter only by name and path. After the adapter's weights change,
+a hit in that cache may return stale KV, and nothing computed from it may be saved.
 
-lora_worker.py is the other side. One thread.
+lora_worker.py is the worker side and describes the protocol. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -22,30 +22,36 @@ _log = init_logger("vllm.kvstore")
 
 @dataclass(slots=True)
 class Adapter:
-    """One request's adapter. `digest` is None until all workers have answered. It is empty if the
-    request must neither load nor save."""
+    """The LoRA adapter of one request.
+
+    `digest` is None until all workers have answered, and is empty if the request must neither load
+    nor save.
+    """
 
     ticket: int
     lora_id: int
     name: LoraName
     digest: bytes | None = None
     read_only: bool = False
-    answers: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by stage and rank
+    # `answers` maps each worker's (stage, rank) to the digest that it reported.
+    answers: dict[tuple[int, int], bytes] = field(default_factory=dict)
 
 
 class SchedulerAdapters:
-    """The adapters of the requests that have arrived and not ended."""
+    """Tracks the LoRA adapters of all unfinished requests."""
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers
         self._tickets = itertools.count(1)
         self._adapters: dict[int, Adapter] = {}
         self._plan = LoraPlan()
-        self._in_cache: set[LoraName] = set()  # vLLM's own cache may have KV of these
-        self._mixed: set[LoraName] = set()  # of these, the ones whose bytes have changed since
+        # vLLM's own prefix cache may hold KV that was computed with these adapters.
+        self._in_cache: set[LoraName] = set()
+        # These adapters' weights have changed since vLLM cached KV for them.
+        self._mixed: set[LoraName] = set()
 
     def begin(self, lora_request: Any) -> Adapter:
-        """Asks the workers, with the next plan."""
+        """Tracks a request's adapter, and asks the workers for its digest in the next step."""
         adapter = Adapter(next(self._tickets), lora_request.lora_int_id, lora_name(lora_request))
         self._adapters[adapter.ticket] = adapter
         self._plan.asked[adapter.ticket] = lora_request
@@ -56,11 +62,11 @@ class SchedulerAdapters:
         self._plan.ended.append(adapter.ticket)
 
     def loads(self, adapter: Adapter) -> None:
-        """Its request gets pages from the store."""
+        """Records that KV for this adapter is being loaded from the store into vLLM's cache."""
         self._in_cache.add(adapter.name)
 
     def computes(self, adapter: Adapter) -> None:
-        """Its request is in the step that is being planned."""
+        """Records that the step being scheduled computes KV with this adapter."""
         self._in_cache.add(adapter.name)
         self._plan.used.add((adapter.lora_id, adapter.name))
 
@@ -91,7 +97,7 @@ class SchedulerAdapters:
             )
 
     def is_mixed(self, adapter: Adapter) -> bool:
-        """Whether a hit in vLLM's own cache may have KV of other bytes."""
+        """Returns whether vLLM's own cache may hold KV from an earlier version of the adapter."""
         return adapter.name in self._mixed
 
     def has_cached(self) -> bool:
@@ -103,7 +109,11 @@ class SchedulerAdapters:
 
 
 def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
-    """Workers load the same, whatever their number, unless each loads only its own experts."""
+    """Combines the workers' adapter digests into one, which is empty if any of them is.
+
+    Normally all digests are equal, so the result does not depend on the worker count. They differ
+    when each worker loads only its own experts.
+    """
     digests = [digest for _, digest in sorted(answers.items())]
     if not all(digests):
         return b""

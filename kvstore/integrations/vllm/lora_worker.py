@@ -1,14 +1,15 @@
-"""A worker's side of LoRA: which bytes it has loaded for an adapter, and whose KV may be saved.
+"""Hashes the LoRA adapters that a worker loads, and decides whose KV may be saved.
 
-vLLM loads an adapter's folder when it first needs it, again after it has dropped the adapter, and
-in every step of a request with `load_inplace`. Each load may read other bytes. So:
+vLLM reads an adapter's folder on first use, after evicting the adapter, and in every step of a
+request with `load_inplace`. The files may have changed each time.
 
-1. Every load is hashed (`Digests`).
-2. The scheduler asks for a request's digest, under a ticket, and makes its keys from the answer.
-3. Each step compares the adapters that it runs with against those answers, and so does each load.
-   Once they differ, the ticket is outdated, and nothing more is loaded or saved under it.
+1. `Digests` hashes the adapter whenever vLLM loads it.
+2. The scheduler gives each request a number, called its ticket, and asks for the adapter's digest.
+   It derives the request's keys from the answer.
+3. Every step and every KV load compares the current adapter with that answer.
+4. Once they differ, the ticket is outdated, and its request loads and saves nothing more.
 
-lora_scheduler.py is the other side. One thread.
+lora_scheduler.py is the scheduler side. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-_SETTLED_NS: Final = (
-    2_000_000_000  # A file that was just written can change again and keep its timestamps.
-)
-_SETTINGS: Final = (  # of vLLM's LoRAConfig, as far as they decide what an adapter changes
+# A recently written file can change again without getting new timestamps.
+_SETTLED_NS: Final = 2_000_000_000
+# These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
+_SETTINGS: Final = (
     "target_modules",
     "enable_tower_connector_lora",
     "enable_mixed_moe_lora_format",
@@ -48,19 +49,20 @@ _SETTINGS: Final = (  # of vLLM's LoRAConfig, as far as they decide what an adap
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """One reading of an adapter. An empty digest means that its bytes are not known."""
+    """Identifies one load of a LoRA adapter. An empty digest means that its content is unknown."""
 
     digest: bytes = b""
-    number: int = 0  # Two loads never have the same.
+    number: int = 0  # Each load by vLLM gets a unique number, starting at 1.
 
 
 @dataclass(frozen=True, slots=True)
 class _Folder:
-    """What the latest load of a folder has found."""
+    """The file metadata and hashes from the latest load of a LoRA adapter's folder."""
 
-    files: object  # their sizes and timestamps before the load; None for a repository's name
-    since_ns: int  # when they were first seen so
-    settled: bool  # That was long enough before the load.
+    # `files` holds the sizes and timestamps before the load, or None without local files.
+    files: object
+    since_ns: int  # The files were first seen with this metadata at this time.
+    settled: bool  # If true, the files had been unchanged for `_SETTLED_NS` before the load.
     checksum: bytes
     digest: bytes
 
@@ -69,15 +71,15 @@ class Digests:
     """Hashes the adapters that vLLM loads in this process."""
 
     def __init__(self) -> None:
-        self._folders: dict[str, _Folder] = {}  # the most recent last
+        self._folders: dict[str, _Folder] = {}  # The most recently loaded folder comes last.
         self._numbers = itertools.count(1)
 
     def load(self, plain: Callable[[Any, Any], Any], manager: Any, request: Any) -> Any:
-        """Stands in the place of vLLM's `_load_adapter`, and marks what that returns."""
+        """Wraps vLLM's `_load_adapter`, and attaches a digest to the adapter that it returns."""
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # SHA-256 is much slower, and `load_inplace` loads the same bytes in every step.
+        # A fast checksum avoids repeating the slow SHA-256 when `load_inplace` reloads every step.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -91,14 +93,15 @@ class Digests:
         return adapter
 
     def of_unchanged_files(self, request: Any) -> bytes | None:
-        """The digest that a load would give now, if the last one's files are still there."""
+        """Returns the adapter's last digest if its files are known to be unchanged, or None."""
         known = self._folders.get(request.lora_path)
         if known is not None and known.settled and known.files == _files_of(request):
             return known.digest
         return None
 
 
-DIGESTS: Final = Digests()  # vLLM's method is wrapped once in a process, for all its connectors.
+# All connectors share this instance, since `_load_adapter` is wrapped once per process.
+DIGESTS: Final = Digests()
 
 
 def _load_of(adapter: Any) -> Load:
@@ -111,7 +114,8 @@ def _files_of(request: Any) -> object:
     files = []
     with contextlib.suppress(OSError):
         for path in sorted(Path(request.lora_path).glob("adapter_*")):
-            with path.open("rb") as file:  # Only an open makes NFS ask its server.
+            # Opening the file makes NFS refresh its cached attributes.
+            with path.open("rb") as file:
                 about = os.fstat(file.fileno())
             times = (about.st_mtime_ns, about.st_ctime_ns)
             files.append((path.name, about.st_ino, about.st_size, times))
@@ -120,14 +124,18 @@ def _files_of(request: Any) -> object:
 
 
 def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
-    """Everything of an adapter that bears on the KV, as buffers. A classification head does not."""
+    """Yields buffers with everything in an adapter that affects the KV.
+
+    A classification head does not affect the KV, and is left out.
+    """
     settings = [getattr(config, name) for name in _SETTINGS]
     yield repr((settings, adapter.is_3d_lora_weight)).encode()
     for module, weights in sorted(adapter.loras.items()):
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            if not tensor.is_pinned():  # It may be a mapping of the file, and change with that.
+            # An unpinned tensor is cloned because it may be mapped from a file that can change.
+            if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
             yield tensor.detach().contiguous().view(torch.uint8).numpy()
@@ -141,34 +149,44 @@ def _hash(state: Any, pieces: list[Any]) -> bytes:
 
 @dataclass(slots=True)
 class _Seen:
-    """The bytes last seen under one name, and the tickets that were answered with them."""
+    """The latest load of one LoRA adapter, and the requests that were given its digest."""
 
     load: Load
-    tickets: dict[int, int] = field(default_factory=dict)  # each with the number of its load
+    # `tickets` records, for each request, which load of the adapter supplied its digest.
+    tickets: dict[int, int] = field(default_factory=dict)
 
 
 class WorkerAdapters:
-    """`manager` is vLLM's `WorkerLoRAManager`. Until it is set, no adapter's bytes are known."""
+    """Answers the scheduler's requests for LoRA digests, and detects changed adapters.
+
+    `manager` is vLLM's `WorkerLoRAManager`. No adapter can be hashed until it is set.
+    """
 
     def __init__(self) -> None:
         self.manager: Any = None
         self._seen: dict[LoraName, _Seen] = {}
-        self._unanswered: dict[int, Any] = {}  # vLLM's `LoRARequest`s by ticket
-        self._answered: dict[int, Any] = {}  # likewise, until the ticket is outdated
+        # These `LoRARequest`s, keyed by ticket, are still waiting for a digest.
+        self._unanswered: dict[int, Any] = {}
+        # These `LoRARequest`s, keyed by ticket, were given a digest that is still valid.
+        self._answered: dict[int, Any] = {}
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
         self._warnings = Throttle()
 
     def begin_step(self, plan: LoraPlan) -> None:
-        """Answers the scheduler's questions. It reads one adapter's files at most, since running
-        requests wait for this step."""
+        """Answers the scheduler's pending requests for adapter digests.
+
+        At most one adapter is read from its files per step, because reading delays the running
+        requests.
+        """
         self._unchecked = plan.used
         self._unanswered |= plan.asked
         for ticket in plan.ended:
             self._unanswered.pop(ticket, None)
             if (request := self._answered.pop(ticket, None)) is not None:
                 del self._seen[lora_name(request)].tickets[ticket]
-        answers: dict[object, Load | None] = {}  # Many requests may ask for one adapter.
+        # Digests are cached for this step, since many requests may use the same adapter.
+        answers: dict[object, Load | None] = {}
         has_read = False
         for ticket, request in list(self._unanswered.items()):
             question = (lora_name(request), request.lora_int_id, request.load_inplace)
@@ -186,14 +204,15 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        if stages.world_size > 1 and not load.number:  # vLLM will load it; see `_may_save`.
+        # With pipeline parallelism, a request cannot save if vLLM has yet to load its adapter.
+        if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
     def _resident(self, lora_id: int) -> Any:
         return None if self.manager is None else internals.resident_adapter(self.manager, lora_id)
 
     def _without_reading(self, request: Any) -> Load | None:
-        """What vLLM would compute this request with now. None if only its files can tell."""
+        """Identifies the adapter that vLLM would use now, or returns None if files must be read."""
         if not request.load_inplace and (adapter := self._resident(request.lora_int_id)):
             return _load_of(adapter)
         digest = DIGESTS.of_unchanged_files(request)
@@ -204,7 +223,8 @@ class WorkerAdapters:
         try:
             if self.manager is not None:
                 return Load(_load_of(internals.read_adapter(self.manager, request)).digest)
-        except Exception as error:  # of whatever kind: vLLM meets it too, and deals with it
+        # vLLM will hit the same error when it loads the adapter, and handles it there.
+        except Exception as error:
             why = repr(error)
         if self._warnings.due("load"):
             _log.warning("the LoRA adapter %r is not cached: %s", request.lora_name, why)
@@ -218,14 +238,20 @@ class WorkerAdapters:
             raise KvstoreError("its LoRA adapter has changed since it arrived")
 
     def check_step(self) -> None:
-        """Call it once vLLM has activated the step's adapters. A second call does nothing."""
+        """Checks whether the step's LoRA adapters have changed.
+
+        Call it after vLLM has activated them. A second call in the same step does nothing.
+        """
         used, self._unchecked = self._unchecked, set()
         for lora_id, name in used:
             self._observe(name, _load_of(self._resident(lora_id)))
 
     def _observe(self, name: LoraName, load: Load) -> _Seen:
-        """Other bytes outdate all tickets of that name, also of requests that are not in this step:
-        they may hit its pages in vLLM's own cache."""
+        """Records an adapter's current digest, and invalidates all its requests if it changed.
+
+        Requests outside this step are invalidated too, because they may hit this step's pages in
+        vLLM's prefix cache.
+        """
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
             self._report.changed.append(name)
@@ -237,8 +263,11 @@ class WorkerAdapters:
         return seen
 
     def refused(self, saves: dict[int, Move]) -> set[str]:
-        """The requests whose KV must not be saved. All ranks call it together, since a rank's KV
-        depends on the adapters of all."""
+        """Returns the requests whose KV must not be saved because their adapter has changed.
+
+        All tensor-parallel ranks must call this together, since each rank's KV depends on every
+        rank's adapter.
+        """
         moves = [move for move in saves.values() if move.lora_ticket]
         if not moves:
             return set()
@@ -252,10 +281,10 @@ class WorkerAdapters:
         if ticket not in self._answered:
             return False
         seen = self._seen[lora_name(self._answered[ticket])]
-        # A stage cannot ask the earlier ones what they have read, so there any new load counts.
+        # A pipeline stage cannot see what earlier stages loaded, so any reload counts as a change.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 
     def take_report(self) -> LoraReport:
-        """What the scheduler does not know yet."""
+        """Returns the digests and adapter changes that have not been sent to the scheduler yet."""
         report, self._report = self._report, LoraReport()
         return report

@@ -1,4 +1,4 @@
-"""The options of the connector and of the secondary tier, checked once at the start."""
+"""Parses and validates the options of the connector and of the offload tier at startup."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from kvstore.integrations.vllm import internals
 from kvstore.integrations.vllm.versions import read_run
 
 _log = logging.getLogger("vllm.kvstore")
-_MATCH_TIMEOUT_S: Final = 0.1  # A request is not scheduled before its match has ended.
+# The timeout is short because a request cannot be scheduled until its prefix match ends.
+_MATCH_TIMEOUT_S: Final = 0.1
 _OF_PRIVATE_NODE: Final = (
     "dram",
     "ssd",
@@ -57,7 +58,10 @@ TIER_NAMES: Final = (*CONNECTION_NAMES, *_OF_TIER)
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """docs/vllm.md describes each. Either the connection has an address, or `private` is set."""
+    """The connector's options, which docs/vllm.md describes.
+
+    Either `connection` has an address, or `private` holds the options of a private node.
+    """
 
     connection: Connection
     private: StoreOptions | None
@@ -71,28 +75,30 @@ class Options:
     fixed_weights: bool
     run: str
     kv_events: str = "host"
-    pipeline_splits: tuple[tuple[int, ...], ...] = ()  # the layers in each stage of each
-    sizes_private: bool = False  # "dram" is not given, so `private` has only the least size.
+    # Each split lists the number of layers in each of its pipeline stages.
+    pipeline_splits: tuple[tuple[int, ...], ...] = ()
+    # If true, "dram" was not given, so `private` holds the minimum size until `Link` sizes it.
+    sizes_private: bool = False
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:
-        """The node may come later; until then everything is a miss."""
+        """Connects to the store. If it is not running yet, every lookup misses until it is."""
         return replace(self.connection, address=address).connect(spec)
 
 
 @dataclass(frozen=True, slots=True)
 class TierOptions:
-    """docs/vllm-tier.md describes each."""
+    """The offload tier's options, which docs/vllm-tier.md describes."""
 
     connection: Connection
     model: str
     weights: str
     fixed_weights: bool
     run: str
-    locality: str  # It is empty if none is given.
+    locality: str  # The locality is "LOCAL", "REMOTE", or empty if it was not given.
 
 
 def read_tier_options(given: dict[str, Any]) -> TierOptions:
-    """Raises InvalidArgument naming the option and what to do."""
+    """Parses the tier's entry in `secondary_tiers`. Raises InvalidArgument for a bad option."""
     options = AdapterOptions(given, "KvstoreTier's entry in secondary_tiers", _OF_TIER)
     if (locality := given.get("locality")) not in (None, "LOCAL", "REMOTE"):
         raise InvalidArgument(f'KvstoreTier\'s locality is {locality!r}; pass "LOCAL" or "REMOTE"')
@@ -107,7 +113,7 @@ def read_tier_options(given: dict[str, Any]) -> TierOptions:
 
 
 def read_options(vllm_config: Any) -> Options:
-    """Raises InvalidArgument naming the option and what to do."""
+    """Parses `kv_connector_extra_config`. Raises InvalidArgument for a bad option."""
     given = vllm_config.kv_transfer_config.kv_connector_extra_config
     options = AdapterOptions(given, "kv_connector_extra_config", _OWN)
     private = _private_node(vllm_config, options.given, options.address())
@@ -164,7 +170,8 @@ def _own_node(node: str) -> str:
 def _can_move_layers(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
-    if vllm_config.parallel_config.use_ubatching:  # a layer's call would come after half a batch
+    # With microbatches, a layer would be saved when only half of the batch is computed.
+    if vllm_config.parallel_config.use_ubatching:
         raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
     return True
 
@@ -192,7 +199,8 @@ def _private_node(vllm_config: Any, given: dict[str, Any], address: str) -> Stor
     memory: dict[str, Any] = {"dram": PRIVATE_BYTES_MIN, "policy": NODE_POLICY}
     memory |= {name: given[name] for name in _OF_PRIVATE_NODE if name in given}
     options = StoreOptions(**memory)
-    if rank := vllm_config.parallel_config.data_parallel_index:  # each has its own node
+    # Each data-parallel replica runs its own private node, which needs its own SSD folder.
+    if rank := vllm_config.parallel_config.data_parallel_index:
         memory["ssd"] = [folder / f"dp{rank}" for folder in options.ssd_folders]
         options = StoreOptions(**memory)
     return options

@@ -1,7 +1,7 @@
-"""Pins a node's pool while vLLM starts, when no launch can be kept waiting by that.
+"""Page-locks a node's pool during vLLM's startup, when doing so cannot delay kernel launches.
 
-The engine's namespace is not known yet, so a probe maps the pool. The stores of a process share
-their mapping of a pool with its pins, and so the engine's store finds them made.
+The engine's namespace is not known yet, so a placeholder connection maps the pool. All stores in a
+process share that mapping, so the engine's store later finds the pool already page-locked.
 """
 
 from __future__ import annotations
@@ -15,14 +15,18 @@ from kvstore.integrations.connection import Connection
 from kvstore.notices import follow_notices
 from kvstore.paged.cache import describe_pages, layer_views
 
-_START_S: Final = 30.0  # vLLM's start waits this long at most; the rest is pinned beside its steps.
+# Startup waits at most this long, after which page-locking continues in the background.
+_START_S: Final = 30.0
 _POLL_S: Final = 0.02
 
 
 def pin_at_start(
     connection: Connection, form: kvstore.BlockSpec, layers: list[Any]
 ) -> kvstore.Store | None:
-    """Returns the store that holds the pins, or None if these layers are not on a GPU."""
+    """Page-locks the pool, and returns the store that keeps it locked while it stays open.
+
+    Returns None if the layers are not on a GPU.
+    """
     pages = describe_pages(form, layer_views(form, layers))
     if not pages.on_gpu:
         return None

@@ -1,4 +1,4 @@
-"""What the connector's scheduler and its workers tell each other, once in each step."""
+"""Defines the messages that the connector's scheduler and workers exchange in each step."""
 
 from __future__ import annotations
 
@@ -14,31 +14,42 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 import kvstore
 from kvstore.integrations.splits import HeldGroup, SplitLoad
 
-LoraName: TypeAlias = tuple[str, str]  # An adapter as vLLM's own cache knows it: name and path.
+# vLLM's prefix cache identifies a LoRA adapter by its (name, path).
+LoraName: TypeAlias = tuple[str, str]
 
 
 def lora_name(lora_request: Any) -> LoraName:
-    """Of one of vLLM's `LoRARequest`s."""
+    """Returns the (name, path) of a vLLM `LoRARequest`."""
     return lora_request.lora_name, lora_request.lora_path
 
 
 @dataclass(frozen=True, slots=True)
 class LoraPlan:
-    """Each request with an adapter has a ticket, a number from 1."""
+    """The LoRA part of a step's connector metadata.
 
-    asked: dict[int, Any] = field(default_factory=dict)  # new tickets and their `LoRARequest`s
-    used: set[tuple[int, LoraName]] = field(default_factory=set)  # in this step, with vLLM's ids
+    Each request with an adapter is identified by a ticket, which is a number starting at 1.
+    """
+
+    # The scheduler needs adapter digests for these new `LoRARequest`s, keyed by ticket.
+    asked: dict[int, Any] = field(default_factory=dict)
+    # This step runs with these adapters, each given by its vLLM id and its name.
+    used: set[tuple[int, LoraName]] = field(default_factory=set)
     ended: list[int] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class LoraReport:
-    """The digests that were asked for, each with its ticket and the worker's stage and rank."""
+    """The LoRA part of the workers' report to the scheduler.
+
+    Each entry of `digests` is (request ticket, (stage, rank), adapter digest).
+    """
 
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
-    outdated: list[int] = field(default_factory=list)  # tickets whose digest no longer holds
+    # The requests with these tickets were given a digest that is no longer valid.
+    outdated: list[int] = field(default_factory=list)
     changed: list[LoraName] = field(default_factory=list)
-    read_only: list[int] = field(default_factory=list)  # answered tickets that will save nothing
+    # The requests with these tickets may load KV but will not save any.
+    read_only: list[int] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         return bool(self.digests or self.outdated or self.changed)
@@ -54,56 +65,60 @@ class LoraReport:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """Where the store is, and the namespace that the scheduler has decided on."""
+    """Gives the workers the store's address and the namespace that the scheduler has chosen."""
 
     address: str
     spec: kvstore.GroupSpec
-    first_groups: list[int]  # of each stage, the number of its first group
-    # The other splits into pipeline stages that the engine loads from, each with its groups.
+    first_groups: list[int]  # The list holds the index of each pipeline stage's first KV group.
+    # The engine also loads from these other pipeline splits, each given by its spec and groups.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """Blocks of one request, and their pages."""
+    """Describes one load or save: a request's block keys, and the pages that hold the blocks."""
 
     request: str
     keys: kvstore.Keys
     spans: list[kvstore.Span]
-    node: str = ""  # that a save asks first
-    lora_ticket: int = 0  # 0 without an adapter
-    others: Sequence[SplitLoad] = ()  # what a load takes from other splits
-    tokens: int = 0  # where it ends; a block that goes on beyond that has a tail's key (hits.py)
+    node: str = ""  # A save tries this node first.
+    lora_ticket: int = 0  # The ticket is 0 if the request has no LoRA adapter.
+    others: Sequence[SplitLoad] = ()  # A load takes these blocks from other pipeline splits.
+    tokens: int = 0  # The transfer ends at this token, which may be inside a block (see hits.py).
 
     def all_spans(self) -> list[kvstore.Span]:
-        """Of all splits."""
+        """Returns the spans of this engine's pipeline split and of all other splits."""
         return self.spans + [span for load in self.others for span in load.spans]
 
     def pages(self) -> list[int]:
-        """Of all groups."""
+        """Returns all pages that the transfer reads or writes, across all KV groups."""
         return [page for span in self.all_spans() for page in span.pages]
 
 
 @dataclass
 class Plan(KVConnectorMetadata):
-    """What the workers do in one step."""
+    """The step's connector metadata, which lists what the workers must load and save."""
 
-    describe: bool = False  # the scheduler does not know the workers' groups yet
+    describe: bool = False  # If true, the workers must report their KV groups to the scheduler.
     setup: Setup | None = None
-    idle: bool = False  # the step computes nothing, and nobody else waits for its end
-    fresh: list[int] = field(default_factory=list)  # pages that get another content
+    # If true, the step computes nothing and no other stage or replica waits for it.
+    idle: bool = False
+    # These pages are about to be overwritten, so transfers that use them must finish first.
+    fresh: list[int] = field(default_factory=list)
     loads: list[Move] = field(default_factory=list)
-    saves: dict[int, Move] = field(default_factory=dict)  # by their numbers
-    lora: LoraPlan | None = None  # None in an engine without LoRA
-    hands_over: bool = False  # this engine has had a request that another one decodes
+    # Each save is keyed by a sequence number, under which the workers report its result.
+    saves: dict[int, Move] = field(default_factory=dict)
+    lora: LoraPlan | None = None  # This field is None if the engine has LoRA disabled.
+    hands_over: bool = False  # If true, this engine has prefilled a request for a decode engine.
     computes: bool = False
-    # vLLM zeroes these pages or copies into them. None: another connector may queue work on any.
+    # vLLM zeroes these pages or copies into them during this step.
+    # `prepared` is None if another connector may queue GPU work on any page.
     prepared: list[int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerGroups:
-    """The groups that one worker holds, and its environment variables that separate."""
+    """Describes one worker's KV groups, and its environment variables that affect the KV."""
 
     stage: int
     rank: int
@@ -114,10 +129,11 @@ class WorkerGroups:
 
 @dataclass
 class Report(KVConnectorWorkerMetadata):
-    """From the workers to the scheduler."""
+    """The metadata that the workers send to the scheduler after a step."""
 
     workers: list[WorkerGroups]
-    # For each worker, an ended save's number and its success; None if its adapter has changed.
+    # Each worker adds (save number, success) for every save that has finished.
+    # A save's success is None if it was skipped because its LoRA adapter changed.
     saves: list[tuple[int, bool | None]]
     lora: LoraReport = field(default_factory=LoraReport)
 

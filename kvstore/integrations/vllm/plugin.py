@@ -1,7 +1,7 @@
-"""vLLM's plugin entry point: it makes `KvstoreConnector` known without a module path.
+"""The vLLM plugin entry point, which lets users select `KvstoreConnector` without a module path.
 
-Every vLLM process calls it, also one that uses no connector, so it imports nothing of the
-connector itself, and raises nothing.
+Every vLLM process runs the plugin, even without a connector, so it must not import the connector or
+raise an exception.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ def register() -> None:
 def _register_once() -> None:
     try:
         internals.register_connector("KvstoreConnector", "kvstore.integrations.vllm")
-    except Exception as error:  # of whatever kind: this vLLM may not want the connector at all
+    # No error may escape, because this vLLM process might not use the connector at all.
+    except Exception as error:
         logging.getLogger("vllm.kvstore").warning(
             "KvstoreConnector could not be registered (%r); to use it, add "
             '"kv_connector_module_path": "kvstore.integrations.vllm"',

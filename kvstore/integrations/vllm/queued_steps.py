@@ -1,12 +1,17 @@
-"""Which loads need not wait for the steps that are queued on the GPU.
+"""Decides which loads can start without waiting for the steps that are queued on the GPU.
 
-vLLM 0.36 promises a connector with `has_unordered_loads` that it reuses no page before the steps
-that write it have ended, the drafter included (`KVConnectorBase_V1.has_unordered_loads`). It keeps
-that by `Scheduler.defer_block_free`, and by `requires_step_completion`, which holds a step's output
-back for the drafter. Earlier releases do not wait for their drafter.
+If a connector sets `has_unordered_loads`, vLLM 0.36 does not reuse a page until all steps that
+write it have finished, including the drafter's. It ensures this with `Scheduler.defer_block_free`
+and `requires_step_completion`. Earlier releases do not wait for the drafter.
 
-The promise is about a page's last owner. vLLM may still zero a page for its next owner, or copy
-another into it, and it may write any page when it wakes. A load into such a page waits. One thread.
+That guarantee covers only a page's previous owner, which leaves this race:
+
+1. vLLM assigns a page to a request, and queues a step that zeroes it or copies into it.
+2. A load fills the page without waiting for the queued step.
+3. The step runs and overwrites the loaded KV.
+
+A load into such a page therefore waits, as does any load just after vLLM wakes from sleep. The
+class is not thread-safe.
 """
 
 from __future__ import annotations
@@ -16,15 +21,22 @@ from collections.abc import Collection
 
 
 class QueuedSteps:
-    """`depth` is the most steps that vLLM has under way, or 0 if it promises nothing."""
+    """Tracks the pages that steps queued on the GPU may still zero or copy into.
+
+    `depth` is the maximum number of steps in flight, or 0 if every load must wait for them.
+    """
 
     def __init__(self, depth: int) -> None:
-        # Each step that may be queued has the pages that it prepares; None stands for any page.
+        # Each entry holds the pages that one queued step initialises, or None for "any page".
         self._prepared = deque[set[int] | None]([None], maxlen=depth)
         self._last_computes = False
 
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
-        """No output waits for a step that computes nothing, so it counts as a part of the next."""
+        """Records a step and the pages that it initialises.
+
+        A step that computes nothing is merged into the next one, because vLLM does not wait for its
+        GPU work.
+        """
         if self._last_computes:
             self._prepared.append(set())
         self._last_computes = computes
@@ -32,7 +44,7 @@ class QueuedSteps:
             self._prepared[-1] = None if prepared is None else known.union(prepared)
 
     def leave_alone(self, pages: Collection[int]) -> bool:
-        """Whether none of them touches these pages, which vLLM has given to a load."""
+        """Returns True if no queued step can write any of a load's target pages."""
         return bool(self._prepared) and all(
             each is not None and each.isdisjoint(pages) for each in self._prepared
         )

@@ -1,4 +1,4 @@
-"""What vLLM tells others about the store: counts for its log and Prometheus."""
+"""Reports the connector's statistics to vLLM's log and to Prometheus."""
 
 from __future__ import annotations
 
@@ -29,15 +29,18 @@ _OF_PINS: Final = {
     "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
     "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
 }
-PINS: Final = "pins"  # in a worker's stats: those three figures, by its rank
+# Under this key, a worker's stats map its rank to the three gauge values in `_OF_PINS`.
+PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
-IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
-OTHER_SPLITS: Final = "other_splits"  # within that: the namespaces of vllm:kvstore_splits_info
+# Under this key, the scheduler's stats hold the labels of vllm:kvstore_info.
+IDENTITY: Final = "identity"
+# Under this key, the IDENTITY entry holds the namespaces for vllm:kvstore_splits_info.
+OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
 class Stats(KVConnectorStats):
-    """Counts, and lists of times, since the last report: what vLLM logs every ten seconds."""
+    """The counters and transfer times since the last report, which vLLM logs every ten seconds."""
 
     def is_empty(self) -> bool:
         return not any(self.data.values())
@@ -46,7 +49,7 @@ class Stats(KVConnectorStats):
         self.data.clear()
 
     def add(self, name: str, value: Any) -> None:
-        """Adds to a count, or extends a list."""
+        """Adds `value` to the counter `name`, or appends it if it is a list of timings."""
         if not value:
             return
         if isinstance(value, list):
@@ -65,7 +68,11 @@ class Stats(KVConnectorStats):
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        """vLLM's line does not name the connector, so the figures of its transfers do."""
+        """Summarizes the stats for vLLM's log line.
+
+        The transfer counts are prefixed with "kvstore", because the line does not name the
+        connector.
+        """
         line: dict[str, int | float] = {}
         for verb, moved in (("load", "loaded"), ("save", "saved")):
             if times := self.data.get(f"{verb}_seconds"):
@@ -78,7 +85,7 @@ class Stats(KVConnectorStats):
 
 
 class Metrics(KVConnectorPromMetrics):
-    """The same counts, and histograms of the times, on vLLM's `/metrics`."""
+    """Exports the connector's counters, gauges and latency histograms on vLLM's `/metrics`."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
@@ -103,7 +110,8 @@ class Metrics(KVConnectorPromMetrics):
             )
             for name, meaning in _OF_PINS.items()
         ]
-        self._told: dict[int, list[Any]] = {}  # by engine
+        # For each engine, this dict holds the info series that are currently set to 1.
+        self._told: dict[int, list[Any]] = {}
         self._counters = {}
         for name, meaning in _COUNTS.items():
             counter = self._counter_cls(
@@ -147,7 +155,8 @@ class Metrics(KVConnectorPromMetrics):
             if (gauge, values) in told:
                 continue
             gauge.labels(*values).set(0)
-            # Each weight version would leave a series. Ray and several API servers keep it.
+            # Stale series are removed, or every weight version would leave one behind.
+            # With Ray or several API servers, a series cannot be removed and stays at 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)
         self._told[engine] = told

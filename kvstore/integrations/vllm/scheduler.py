@@ -1,9 +1,12 @@
-"""The scheduler's side of the connector: which tokens need no computing, and which pages go where.
+"""The scheduler side of the connector, which decides what the workers load and save.
 
-    a request comes → match in the background → so many tokens are offered → vLLM gives pages → load
-    a step is planned → blocks that it fills, and state snapshots that vLLM keeps → save
+1. When a request arrives, `begin` starts a prefix match in the background.
+2. `matched` offers the stored tokens to vLLM.
+3. vLLM allocates pages for them, and `allocated` queues the load.
+4. In each step, `plan` adds saves for the filled blocks and for vLLM's state snapshots.
 
-Page 0 is vLLM's null page. It stands in a table for a block that has been given back. One thread.
+Page 0 is vLLM's null page, which marks a freed block in a block table. A *tail* is a partial last
+block (see hits.py). Only the scheduler's thread may use this module.
 """
 
 from __future__ import annotations
@@ -38,23 +41,24 @@ from kvstore.integrations.vllm.versions import WeightVersion
 from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")
-_STALE_S: Final = 1.0  # a match that old is made again
-_AGAIN_S: Final = (0.002, 0.05)  # the least and the most between two matches for announced blocks
+_STALE_S: Final = 1.0  # A prefix match older than this is repeated before it is used.
+# A decode engine polls for a prefill engine's blocks at an interval within these bounds.
+_AGAIN_S: Final = (0.002, 0.05)
 _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
 
 class _State(enum.Enum):
-    """A request begins in one of the first two. A preemption leads back to STARTING."""
+    """A request's state. It starts as AWAITING or MATCHING, and is STARTING after a preemption."""
 
-    AWAITING = enum.auto()  # It is matched until the blocks that a prefill engine announced come.
-    MATCHING = enum.auto()  # It waits for its adapter's digest, or for the store's answer.
-    STARTING = enum.auto()  # vLLM has been told its hit and may load it; no step has computed it.
-    RUNNING = enum.auto()  # Steps compute it, and its full blocks are saved.
+    AWAITING = enum.auto()  # The request polls for blocks that a prefill engine has announced.
+    MATCHING = enum.auto()  # The request waits for its LoRA digest or its prefix match.
+    STARTING = enum.auto()  # vLLM has been offered the hit, but no step has run the request.
+    RUNNING = enum.auto()  # The request is being computed, and its full blocks are saved.
 
 
 @dataclass(slots=True)
 class _Tracked:
-    """A request between its arrival and its end. All counts are of tokens."""
+    """The connector's state for one unfinished request. Lengths and positions are in tokens."""
 
     request: Any
     handover: Handover
@@ -62,38 +66,43 @@ class _Tracked:
     arrived_s: float
     state: _State
     adapter: Adapter | None = None
-    keys: kvstore.Keys | None = None  # of its full blocks so far
-    tails: kvstore.Keys | None = None  # of the hits inside a block, as far as it was matched
+    keys: kvstore.Keys | None = None  # `keys` covers the request's full blocks so far.
+    # `tails` holds the keys of the partial blocks at which a hit may end, as of the last match.
+    tails: kvstore.Keys | None = None
     pending: hits.PendingHits | None = None
     match: hits.Hits | None = None
-    counted: bool = False  # the store has answered a match of it, and so has counted it
-    reported: bool = False  # the store has been told where its prompt's KV came from
-    on_disk: int = 0  # of that match's hit
+    counted: bool = False  # If true, the store's hit statistics already include this request.
+    # If true, the prompt's cached, loaded and computed token counts were sent to the store.
+    reported: bool = False
+    on_disk: int = 0  # This many tokens of the first answered match were on an SSD.
     asked_s: float = 0.0
-    asked_at: int = 0  # the request's number of preemptions when the match began
-    loaded_at: int = -1  # and when its last load began
-    renewed: bool = False  # the match is a second one, and no third is made before its answer
-    local: int = 0  # found in vLLM's own cache
-    loaded: int = 0  # where the last load ended
-    loading: Sequence[int] = ()  # that load's pages of the primary group, unless it has failed
-    saved: int = 0  # in the store, or on their way
-    snapshot: int = 0  # the last state that a hit of its prompt can use
-    last_state: int = 0  # the last one that it has saved
-    outdated: bool = False  # its pages may hold KV of weights or an adapter that were replaced
+    asked_at: int = 0  # `asked_at` is the request's preemption count when its match began.
+    loaded_at: int = -1  # `loaded_at` is the request's preemption count when its last load began.
+    # If true, a stale match is being repeated, and the new result is used whatever its age.
+    renewed: bool = False
+    local: int = 0  # vLLM found this many tokens in its own prefix cache.
+    loaded: int = 0  # The last load ended at this token.
+    # `loading` holds the last load's pages in the primary KV group, and is cleared on failure.
+    loading: Sequence[int] = ()
+    saved: int = 0  # This many leading tokens are stored or are being saved.
+    snapshot: int = 0  # The last state snapshot that a hit on the prompt can use is at this token.
+    last_state: int = 0  # The last state snapshot that the request saved is at this token.
+    # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
+    outdated: bool = False
 
     @property
     def has_keys(self) -> bool:
-        """False while the bytes of its adapter are not known, and once they have changed."""
+        """Returns False if the request's LoRA adapter has no digest yet, or has changed."""
         return self.adapter is None or bool(self.adapter.digest)
 
     @property
     def lora(self) -> str:
-        """Its adapter's digest as a handover names it; empty without one."""
+        """Returns the short LoRA digest that is sent to a decode engine, or "" without one."""
         return self.adapter.digest[:8].hex() if self.adapter and self.adapter.digest else ""
 
 
 class Scheduler:
-    """Plans loads and saves for all workers."""
+    """Schedules the loads and saves of all workers."""
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._options = options
@@ -103,7 +112,8 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        self._lookahead = int(internals.draft_looks_ahead(vllm_config))  # in blocks
+        # A hit needs this many further blocks (0 or 1) to be stored after its end.
+        self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
         tails = not (options.pipeline_splits or internals.returns_routed_experts(vllm_config))
@@ -120,32 +130,38 @@ class Scheduler:
                 self.events = kind(vllm_config, kv_cache_config, self._link)
             except (ImportError, AttributeError) as error:
                 _log.warning("this vLLM lacks a name (%s), so the store has no KV events", error)
-        self.block_pool: Any = None  # vLLM's, once it is bound
-        self.alone = True  # else it is one of a MultiConnector's
+        self.block_pool: Any = None  # `bind_gpu_block_pool` sets this to vLLM's BlockPool.
+        self.alone = True  # A hook clears this flag if the connector is inside a MultiConnector.
         self.model_config: Any = vllm_config.model_config
         self.weights = WeightVersion(
             options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
         )
-        self._cache_outdated = False  # vLLM's own cache may hold KV of other weights
+        # If true, vLLM's own prefix cache may hold KV that was computed with other weights.
+        self._cache_outdated = False
         self._tracked: dict[str, _Tracked] = {}
-        self._asked: dict[str, _Tracked] = {}  # These may turn out to wait for blocks on SSD.
+        # These requests get a prefetch if their match finds blocks on SSD.
+        self._asked: dict[str, _Tracked] = {}
         self._prefetches = Prefetches(_log)
-        self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []  # as `_plan_rest` takes
+        # Each entry is (request, block tables, end token) of a finished request with unsaved KV.
+        self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []
         self._loads: list[Move] = []
-        self._checkpoints: dict[int, tuple[str, int]] = {}  # of the step that is planned
-        self._copied: set[int] = set()  # the pages into which that step copies others
+        # The step being scheduled writes recurrent-state checkpoints into these pages.
+        self._checkpoints: dict[int, tuple[str, int]] = {}
+        # The step being scheduled copies other pages into these pages.
+        self._copied: set[int] = set()
         self._hands_over = False
         self._save_numbers = itertools.count()
-        self._saves: dict[int, list[bool | None]] = {}  # under way, with the workers' answers
-        self._save_failed = False  # the last one that has ended
+        # For each save in flight, this dict collects the results that the workers have reported.
+        self._saves: dict[int, list[bool | None]] = {}
+        self._save_failed = False  # If true, the most recently finished save failed.
         self._stats: Counter[str] = Counter()
-        self._introduced = False  # the metrics have its identity as it is now
+        self._introduced = False  # If true, the labels of vllm:kvstore_info are up to date.
         self._warnings = Throttle()
 
-    # ---- match → load
+    # ---- matching and loading
 
     def begin(self, request: Any) -> _Tracked:
-        """Starts the match, so that it is done when vLLM asks."""
+        """Tracks a new request and starts its prefix match, to have the result when vLLM asks."""
         handover = read_handover(request.kv_transfer_params)
         limits = read_limits(request.kv_transfer_params)
         if limits.invalid and self._warnings.due("limits"):
@@ -163,7 +179,7 @@ class Scheduler:
         return tracked
 
     def may_load_async(self, request: Any) -> bool:
-        """vLLM asks before the match has ended, so this rules out only what cannot hit."""
+        """Returns True unless a load is impossible, since vLLM asks before the match is done."""
         most = read_limits(request.kv_transfer_params).load_end(0, request.num_tokens)
         return self._reads and not self._options.sync and most >= self.rules.step
 
@@ -190,8 +206,9 @@ class Scheduler:
         tracked.asked_s, tracked.asked_at = time.monotonic(), tracked.request.num_preemptions
 
     def matched(self, request: Any, num_computed: int) -> tuple[int | None, bool]:
-        """Further tokens that the store has, and whether they come in the background. None: vLLM
-        shall ask again in the next step.
+        """Returns the number of loadable tokens after `num_computed`, and whether they load async.
+
+        A count of None makes vLLM ask again in the next step.
         """
         self._trust_empty_cache()
         if self._link.store is None:
@@ -202,7 +219,8 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        failed = tracked.loaded_at == request.num_preemptions  # vLLM asks again after a failure
+        # If vLLM asks again after a load, with no preemption in between, that load has failed.
+        failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
         tracked.outdated = num_computed > 0 and self._distrusts_hits(tracked)
@@ -220,7 +238,7 @@ class Scheduler:
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
     def _trust_empty_cache(self) -> None:
-        """Once vLLM's own cache is empty, it holds no KV of other weights or adapters."""
+        """Clears the stale-KV flags for old weights and adapters once vLLM's own cache is empty."""
         in_doubt = self._cache_outdated or self._adapters.has_cached()
         if in_doubt and internals.pool_is_empty(self.block_pool):
             self._cache_outdated = False
@@ -229,13 +247,16 @@ class Scheduler:
     def _loadable_tokens(
         self, tracked: _Tracked, match: hits.Hits, request: Any, num_computed: int
     ) -> int:
-        """Returns the length of the longest stored prefix from which vLLM can go on, or 0."""
-        # vLLM computes the last token of a prompt that is held whole again. A state would count it
-        # twice, a window may have lost what it needs, and a step that loads needs work to do.
-        # A draft's KV of that token is of the writer's answer.
+        """Returns the length of the longest stored prefix from which vLLM can resume, or 0."""
+        # If the whole prompt is loaded, vLLM recomputes its last token, which is not always safe.
+        # A recurrent state would apply the last token twice.
+        # A sliding window may have dropped KV that recomputing the last token needs.
+        # A step with a synchronous load needs at least one token to compute.
+        # A draft model's KV for the last token depends on the saving request's output.
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
-        if not self.rules.saves_answers:  # An answer's KV is then not that of an equal prompt.
+        # Generated tokens are not loaded if their KV differs from that of an equal prompt.
+        if not self.rules.saves_answers:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
         if num_computed or self._lookahead or tokens > limit or tracked.tails:
@@ -247,8 +268,10 @@ class Scheduler:
         return tokens
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
-        """Whether KV that did not come from the store may be of other weights or adapter bytes.
-        Other connectors know an adapter by its name at most, and no weight version."""
+        """Returns whether KV from outside the store may come from other weights or LoRA versions.
+
+        Other connectors do not track weight versions, and identify an adapter by its name at best.
+        """
         if self.weights.named and not self.alone:
             return True
         if tracked.adapter is not None and (
@@ -258,7 +281,10 @@ class Scheduler:
         return self._cache_outdated
 
     def _answered(self, tracked: _Tracked) -> bool:
-        """Whether a recent match has ended. `tracked.match` is None if it raised."""
+        """Returns whether a recent prefix match has finished, and starts a new one if needed.
+
+        If the match raised an error, `tracked.match` is None.
+        """
         if tracked.keys is None or tracked.asked_at != tracked.request.num_preemptions:
             self._ask(tracked)
         if not self._collect(tracked):
@@ -269,19 +295,20 @@ class Scheduler:
         return not tracked.renewed
 
     def _collect(self, tracked: _Tracked) -> bool:
-        """Takes the answer of the match that is under way. Returns False if it has not come."""
+        """Collects the result of the pending match. Returns False if it is still in flight."""
         try:
             if tracked.pending is not None:
                 if not tracked.pending.done():
                     return False
                 self._take_match(tracked, tracked.pending)
-        except kvstore.KvstoreError as error:  # a node that came later refuses us, for example
+        # For example, a node that started after the engine may refuse its token.
+        except kvstore.KvstoreError as error:
             self._link.note_match(answered=False, why=str(error))
         tracked.pending = None
         return True
 
     def _prefetch(self) -> None:
-        """Has the blocks on SSD promoted for the requests that vLLM has left in its queue."""
+        """Starts promoting blocks from SSD for the requests that are still in vLLM's queue."""
         asked, self._asked = self._asked, {}
         for name, tracked in asked.items():
             started = tracked.loaded_at >= 0 or tracked.state is _State.RUNNING
@@ -318,7 +345,7 @@ class Scheduler:
             self._link.note_match(answered=blocks.answered)
 
     def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
-        """Whether blocks that a prefill engine has announced are missing, and may still come."""
+        """Returns whether to keep waiting for blocks that a prefill engine has announced."""
         most = tracked.limits.load_end(num_computed, self._hit_most(tracked.request))
         most -= most % self.rules.step
         wanted = min(tracked.handover.awaited, most)
@@ -340,7 +367,8 @@ class Scheduler:
             )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
-        elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:  # by a fresh match
+        # The wait times out only when a match that began after the deadline still misses.
+        elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
             least_s, most_s = _AGAIN_S
@@ -351,14 +379,17 @@ class Scheduler:
         return False
 
     def _end_handover(self, tracked: _Tracked, why: str) -> None:
-        """`why` it was missed, if so."""
+        """Stops waiting for a prefill engine's blocks. `why` is the failure reason, or empty."""
         tracked.state = _State.MATCHING
         self._stats.update(handovers=1, handovers_missed=int(bool(why)))
         if why and self._warnings.due("handover"):
             _log.warning("a prompt that another engine has computed is computed again: %s", why)
 
     def _hit_most(self, request: Any) -> int:
-        """The longest hit of a prompt. It leaves a token to compute, or with a draft a block."""
+        """Returns the longest possible hit for the request's prompt, in tokens.
+
+        One token is always left to compute, or one block if the draft model looks ahead.
+        """
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
 
@@ -367,26 +398,29 @@ class Scheduler:
         return any(group.kind == "state" for _, group in self._link.groups)
 
     def _prompt_hit(self, tracked: _Tracked) -> int:
-        """How much of that the store had at the last match."""
+        """Returns how many usable prompt tokens the store had at the last match."""
         if tracked.match is None:
             return 0
         most = self._hit_most(tracked.request)
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
-        """Empty if no other engine can share its blocks: it has keys or a node of its own."""
+        """Returns the name under which the engine shares blocks with other engines.
+
+        The name is empty if the engine has private keys or a private node.
+        """
         store = self._link.store
         if store is None or self._options.private is not None:
             return ""
         return self.weights.shared_as(store.spec.namespace_id)
 
     def _other_namespaces(self) -> list[str]:
-        """Those of the other splits that it loads from, named in the same way."""
+        """Returns the namespace names of the other pipeline splits that the engine loads from."""
         names = (self.weights.shared_as(store.spec.namespace_id) for store in self._link.others)
         return [name for name in names if name]
 
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
-        """Plans the load of the tokens that `matched` has offered."""
+        """Queues the load of the tokens that `matched` offered, now that vLLM has their pages."""
         tracked = self._tracked[request.request_id]
         assert tracked.match is not None
         tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
@@ -396,7 +430,8 @@ class Scheduler:
             tracked.match.blocks,
         )
         tracked.loading = blocks._counted_pages(tracked.loaded, of_groups, tracked.local)
-        if tracked.loaded % self._unit:  # The store has all blocks before a tail.
+        # If the hit ends inside a block, all full blocks before it are already stored.
+        if tracked.loaded % self._unit:
             tracked.saved = max(tracked.saved, tracked.loaded // self._unit * self._unit)
         if tracked.adapter is not None:
             self._adapters.loads(tracked.adapter)
@@ -410,14 +445,19 @@ class Scheduler:
         return load
 
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
-        """How many of the tokens that it loads were on an SSD. That is where a prefix's tail is."""
+        """Returns how many of the loaded tokens were on an SSD.
+
+        The SSD holds the end of a stored prefix, which is also the part that is loaded.
+        """
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
     def end(self, request: Any, tables: Sequence[list[int]]) -> dict[str, Any] | None:
-        """Its saves go on: the workers fence pages that others get. Returns the
-        `kv_transfer_params` for the engine that decodes it, if that is another."""
+        """Stops tracking a request, and returns `kv_transfer_params` for its decode engine, if any.
+
+        The request's saves continue, because the workers wait for them before a page is reused.
+        """
         tracked = self._tracked.pop(request.request_id, None)
-        # Another connector may fill a freed page, and `_plan_rest` would take it for this one's.
+        # In a MultiConnector, freed pages are not saved, since another connector may refill them.
         if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
@@ -441,8 +481,11 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """The last boundary in an answer, if vLLM's own cache keeps more there than was saved: the
-        state, or a block whose last token was not known in its step. Else 0."""
+        """Returns the last block boundary of a finished request if KV there is unsaved, or 0.
+
+        The unsaved KV is either the recurrent state, or a block whose last token was not yet known
+        when its step was scheduled.
+        """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
         request = tracked.request
@@ -454,7 +497,7 @@ class Scheduler:
         return end if unsaved and end >= request.num_prompt_tokens else 0
 
     def _trouble(self, tracked: _Tracked) -> str:
-        """Why another engine should not wait for this prompt's blocks; empty if it should."""
+        """Returns why a decode engine should not wait for this prompt's blocks, or ""."""
         if self._options.private:
             return 'it has a private node; give both engines the same "address"'
         if not self._namespace():
@@ -466,13 +509,13 @@ class Scheduler:
         if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
             tracked.request
         ):
-            return ""  # the store had them
+            return ""  # The store already had the prompt's blocks.
         if not self._writes:
             return 'its "kv_role" lets it save nothing'
         return "its last save has failed" if self._save_failed else ""
 
     def take_stats(self) -> Stats | None:
-        """Counts since the last call, and the engine's identity when that is news."""
+        """Returns the counters since the last call, and the info metric's labels if changed."""
         data: dict[str, Any] = dict(self._stats)
         self._stats.clear()
         if not self._introduced and self._link.store is not None:
@@ -481,10 +524,10 @@ class Scheduler:
             data[IDENTITY][OTHER_SPLITS] = " ".join(self._other_namespaces())
         return Stats(data=data) if data else None
 
-    # ---- a step
+    # ---- scheduling a step
 
     def plan(self, step: Any) -> Plan:
-        """What the workers do in this step."""
+        """Builds the step's connector metadata from vLLM's `SchedulerOutput`."""
         self._link.tend()
         plan = Plan(self._link.store is None, self._link.take_setup(), loads=self._loads)
         plan.computes = step.total_num_scheduled_tokens > 0
@@ -531,16 +574,17 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            if tracked.adapter is not None:  # The workers hear of that in the next step.
+            # The workers keep the adapter's digest until the next step, so this save can use it.
+            if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
         return plan
 
     def _note_step(self, tracked: _Tracked, first: int) -> None:
-        """The request computes from this token on."""
+        """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # `matched` is not told of a hit within a block, or of one by another connector.
+        # `matched` cannot see partial-block or other connectors' hits, so they are checked here.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -551,8 +595,11 @@ class Scheduler:
             tracked.outdated = self._cache_outdated = True
 
     def _report_prompt(self, tracked: _Tracked, first: int) -> None:
-        """At a request's first step, a failed load has been taken back already. What another
-        connector has loaded counts as the engine's."""
+        """Reports to the store how many prompt tokens were cached locally, loaded and computed.
+
+        This runs in the request's first step, when vLLM has already rolled back any failed load.
+        Tokens that another connector loaded count as cached locally.
+        """
         tracked.reported = True
         if (store := self._link.store) is not None:
             tokens = tracked.request.num_prompt_tokens
@@ -561,7 +608,10 @@ class Scheduler:
             store._native.count_prompts(cached - loaded, loaded, tokens - cached)
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
-        """In a step with adapters, vLLM's CPU kernels apply one to the other requests too."""
+        """Prevents saves for the requests without LoRA in a step that also runs LoRA requests.
+
+        vLLM's CPU kernels wrongly apply an adapter to such requests.
+        """
         for name in names:
             if (tracked := self._tracked.get(name)) is not None and tracked.adapter is None:
                 tracked.outdated = self._cache_outdated = True
@@ -573,14 +623,15 @@ class Scheduler:
                     )
 
     def _plan_save(self, plan: Plan, state: Any, tracked: _Tracked, first: int, end: int) -> None:
-        """Saves what is complete when tokens [first, end) are computed."""
+        """Adds saves for the blocks and states that computing tokens [first, end) completes."""
         name, unit = tracked.request.request_id, self._unit
-        # What is computed again was lost, but for a prompt's last token (`matched`).
+        # Tokens that vLLM recomputes were lost, so they must be saved again.
+        # The `+ 1` exempts the last token of a fully loaded prompt, which is always recomputed.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
             return
-        # The number of a token that was just drawn may be unknown, so its block has no key yet.
+        # A just-sampled token may not be known yet, in which case its block has no key.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
         keyed = self._save_end(tracked, keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
@@ -592,11 +643,12 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            if start < first == tracked.local:  # vLLM's own cache had what the store has not
+            # If vLLM's own hit was longer than the store's, the state at its end is saved too.
+            if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
                 block = (tokens - 1) // size
-                # A page that the request has given back may be another's in this very step.
+                # A page that the request has freed may already belong to another request.
                 own = pages[block : block + 1] == [page] or page in self._copied
                 own |= self._checkpoints.get(page) == (name, tokens - first)
                 if not (own and page and self._is_snapshot(tracked, tokens, keyed)):
@@ -614,7 +666,7 @@ class Scheduler:
             self._add_save(plan, tracked, tokens, self._tail_spans(tables, tokens) + states)
 
     def _save_end(self, tracked: _Tracked, tokens: int) -> int:
-        """How many of these tokens may be saved."""
+        """Returns how many of the request's first `tokens` tokens may be saved."""
         if not self.rules.saves_answers:
             tokens = min(tokens, tracked.request.num_prompt_tokens)
         return tracked.limits.save_end(tokens)
@@ -622,7 +674,7 @@ class Scheduler:
     def _attention_spans(
         self, tracked: _Tracked, tables: Sequence[list[int]], start: int
     ) -> list[kvstore.Span]:
-        """Of all groups but the states, from that token to `tracked.saved`."""
+        """Returns the attention groups' spans to save, from token `start` to `tracked.saved`."""
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
             if group.kind != "state":
@@ -634,8 +686,12 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """What attention has of the unit in which a snapshot ends. Later steps write on in its last
-        page, but only behind these tokens, and the store checks the bytes as it has read them."""
+        """Returns the attention spans from the last common block boundary up to `tokens`.
+
+        They accompany a state snapshot inside a block. Later steps may append to the last page
+        during the save, which is safe because the earlier tokens do not change and the store
+        checksums the bytes that it actually read.
+        """
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
             if group.kind != "state":
@@ -647,19 +703,21 @@ class Scheduler:
         return spans
 
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
-        """Whether the state at `tokens` is final after this step, and a hit can use it. The blocks
-        have keys up to `keyed`."""
+        """Returns whether the state at `tokens` is final after this step and usable for a hit.
+
+        `keyed` is the number of tokens whose blocks have keys.
+        """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
         if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
-        # Among drafted tokens a snapshot is put right only after sampling.
+        # With speculative decoding, a state after the prompt is only corrected after sampling.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _plan_rest(
         self, plan: Plan, tracked: _Tracked, tables: Sequence[list[int]], end: int
     ) -> None:
-        """Saves up to `end` the pages of an ended request that vLLM's own cache still has."""
+        """Saves a finished request's remaining pages up to `end`, if vLLM still caches them."""
         if self._save_end(tracked, self._extend_keys(tracked, end)) < end:
             return
         start, tracked.saved = min(tracked.saved, end), end
@@ -700,12 +758,12 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # Beside NIXL the decode engine reads nothing from the store, unless the router says so.
+        # When NIXL is also used, the handover goes through the store only if the router asks.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
     def hear(self, report: Report) -> None:
-        """Takes what the workers say after a step."""
+        """Processes the workers' report after a step."""
         if report.workers:
             self._link.hear(report.workers)
         if report.lora:
@@ -720,13 +778,17 @@ class Scheduler:
                     self.events.on_save_end(number, stored=all(answers))
 
     def on_failed_loads(self, requests: Collection[str], pages: Collection[int]) -> None:
-        """Counts as unread what any worker could not load: vLLM names either requests or pages.
-        It computes all that follows a request's first failed page."""
+        """Counts the blocks of failed loads as unread in the store's hit statistics.
+
+        vLLM reports either failed requests or failed pages. It recomputes everything from a
+        request's first failed page on, so all of those blocks count.
+        """
         store = self._link.store
         if store is None or not (requests or pages):
             return
         for name, tracked in self._tracked.items():
-            if tracked.loaded_at != tracked.request.num_preemptions:  # Others have its pages now.
+            # If the request was preempted since its load, the pages now belong to others.
+            if tracked.loaded_at != tracked.request.num_preemptions:
                 continue
             failed = (
                 i for i, page in enumerate(tracked.loading) if name in requests or page in pages
@@ -736,7 +798,7 @@ class Scheduler:
                 tracked.loading = ()
 
     def busy(self) -> bool:
-        """Whether the engine shall make further steps though it has no request."""
+        """Returns whether the engine must keep stepping even without requests."""
         saving = bool(self._saves or self._ended)
         return saving or not self._link.ready or bool(self.events and self.events.busy())
 
@@ -747,11 +809,12 @@ class Scheduler:
         if self.events:
             self.events.on_new_weights()
         for tracked in (*self._tracked.values(), *(each[0] for each in self._ended)):
-            tracked.keys = tracked.tails = None  # So running ones save nothing.
+            # Without keys, the running requests save nothing more.
+            tracked.keys = tracked.tails = None
             tracked.pending = tracked.match = None
 
     def _extend_keys(self, tracked: _Tracked, tokens: int) -> int:
-        """Makes keys for that many tokens as far as it can; returns the tokens that have keys."""
+        """Tries to extend the request's keys to `tokens`, and returns how many tokens have keys."""
         assert self._link.store is not None
         assert tracked.keys is not None
         size = self._link.store.spec.block_tokens
@@ -762,7 +825,7 @@ class Scheduler:
     def _more_keys(
         self, store: kvstore.Store, tracked: _Tracked, known: kvstore.Keys | None
     ) -> kvstore.Keys:
-        """Keys of all full blocks of a request, of which some are known."""
+        """Returns the keys of all of a request's full blocks, reusing the `known` leading keys."""
         first = len(known or ())
         tokens, extra = self._key_inputs(tracked, store.spec.block_tokens, first)
         if not known:
@@ -775,7 +838,7 @@ class Scheduler:
     def _key_inputs(
         self, tracked: _Tracked, size: int, first: int
     ) -> tuple[Any, list[bytes | None] | None]:
-        """The tokens and extra keys of a request's blocks of that size, from the `first` on."""
+        """Returns the tokens and extra keys for blocks of `size` tokens, from block `first` on."""
         request = tracked.request
         assert tracked.has_keys
         tokens = request.all_token_ids[first * size : self._request_keys.end(request)]
@@ -784,7 +847,7 @@ class Scheduler:
         return tokens, self._request_keys.extra(request, blocks, size, digest)
 
     def close(self) -> None:
-        """Ends the store, and the private node."""
+        """Stops the background threads, closes the store and stops the private node."""
         if self.events:
             self.events.close()
         self._prefetches.close()

@@ -1,8 +1,8 @@
-"""Which of vLLM's settings keep two engines' blocks apart.
+"""Classifies vLLM's settings by whether engines must agree on them to share blocks.
 
-Each field of these configurations in a tested release is listed. One that is not listed counts as
-`separating`, so that a new flag of vLLM cannot make engines share KV that differs. variables.py
-lists the environment variables in the same way.
+Every field of these config classes in a tested release is listed. An unlisted field counts as
+`separating`, so that a new vLLM flag cannot make engines share KV that differs. variables.py
+classifies the environment variables.
 """
 
 from __future__ import annotations
@@ -16,14 +16,19 @@ from kvstore.integrations.vllm import internals, variables
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The names of one configuration's fields, with spaces between them. Those of `inert`,
-    `tested` and `reasoned` change the KV by rounding at most."""
+    """Classifies the fields of one vLLM config class, as space-separated lists of names.
 
-    keyed: str  # What they change is in the keys or the groups, is refused, or is listed here too.
-    inert: str  # No code that computes KV reads them.
-    tested: str = ""  # Such code reads them, and a test writes with them and reads without.
-    reasoned: str = ""  # No CPU runs the code that reads them. A comment says what it does.
-    separating: str = ""  # They enter the namespace unless they have their defaults.
+    The fields in `inert`, `tested` and `reasoned` change the KV by rounding at most.
+    """
+
+    # These fields are covered by the keys or KV groups, are refused, or are nested configs.
+    keyed: str
+    inert: str  # No code that computes KV reads these fields.
+    # For these fields, a test saves KV with the field set and loads it with the field unset.
+    tested: str = ""
+    # These fields cannot be tested on a CPU, so a comment explains why each is harmless.
+    reasoned: str = ""
+    separating: str = ""  # Non-default values of these fields are hashed into the namespace.
 
 
 SETTINGS: Final = {
@@ -37,12 +42,12 @@ SETTINGS: Final = {
         tested="compilation_config kv_transfer_config optimization_level performance_mode "
         "scheduler_config",
         reasoned=(
-            # These choose among kernels for one computation, and how a state is rounded.
-            # `_QUANTISING_MOE_BACKENDS` has the exceptions.
+            # These settings select equivalent kernels, and how a recurrent state is rounded.
+            # The MoE kernels that do change the KV are in `_QUANTISING_MOE_BACKENDS`.
             "additional_config kernel_config mamba_config "
-            # These say where weights are kept, and in a form that an update can overwrite.
+            # These settings control where weights are kept, and how updates overwrite them.
             "device_config engram_config offload_config weight_transfer_config "
-            # The model copies out what it has computed anyway.
+            # Auxiliary outputs only export values that the model computes anyway.
             "aux_output_config"
         ),
     ),
@@ -58,10 +63,10 @@ SETTINGS: Final = {
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
         "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
-        # keys.py covers what LongRoPE and Llama 4 take from the length and the generation config.
+        # keys.py handles LongRoPE and Llama 4, where the length and generation config do matter.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
-        # A graph replays the same kernels, and a cascade splits one softmax into two.
+        # CUDA graphs replay the same kernels, and cascade attention only splits a softmax in two.
         reasoned="disable_cascade_attn enforce_eager",
     ),
     "CacheConfig": Settings(
@@ -77,7 +82,7 @@ SETTINGS: Final = {
         "prefix_caching_hash_algo simple_cpu_offload_num_blocks skip_page_size_padded "
         "user_specified_block_size user_specified_mamba_block_size",
         tested="enable_prefix_caching prefix_match_unit",
-        # Only layers without KV of their own skip tokens, and vLLM refuses this with EAGLE.
+        # Fast prefill skips tokens only in layers without KV, and vLLM refuses it with EAGLE.
         reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
@@ -85,19 +90,19 @@ SETTINGS: Final = {
         keyed="hisparse_config indexer_kv_dtype",
         inert="",
         reasoned=(
-            # These choose a kernel. blocks.py undoes its order of the bytes, or names the backend.
+            # These settings select a kernel, whose layout blocks.py converts or adds to the keys.
             "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
             "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
             "trtllm_ragged_backend use_trtllm_attention "
-            # These divide one computation into tiles, or among ranks.
+            # These settings only split a computation into tiles or among ranks.
             "flash_attn_max_num_splits_for_cuda_graph flex_attn_block_m flex_attn_block_n "
             "flex_attn_kv_block_size flex_attn_q_block_size indexer_decode_cp "
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # vLLM itself sets the precision of queries and of an indexer's scores by the GPU.
+            # The precision of queries and indexer scores already varies by GPU in vLLM.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # This acts only on quantised KV, for which other backends quantise queries by default.
+            # This flag only affects quantised KV, where other backends quantise queries anyway.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",
@@ -107,7 +112,7 @@ SETTINGS: Final = {
         "lora_dtype target_modules",
         inert="default_mm_loras max_cpu_loras max_lora_cls_labels",
         tested="max_lora_rank max_loras",
-        # These size the buffers of experts' adapters, or divide one product among ranks or kernels.
+        # These settings size the experts' LoRA buffers, or split a matmul among ranks or kernels.
         reasoned="fully_sharded_loras max_expert_lora_rank specialize_active_lora "
         "split_k_reduction",
         separating="enable_embedding_modules",
@@ -122,15 +127,15 @@ SETTINGS: Final = {
         "mm_tensor_ipc skip_mm_profiling",
         tested="language_model_only limit_per_prompt",
         reasoned=(
-            # These choose the encoder's kernel, its ranks, and where pixels are normalised.
+            # These settings pick the encoder's kernel, sharding and normalisation device.
             "mm_device_do_normalize mm_encoder_attn_backend mm_encoder_tp_mode "
-            # Such an engine keeps no KV.
+            # An encoder-only engine keeps no KV.
             "mm_encoder_only"
         ),
     ),
 }
 
-# These quantise weights or activations further than the checkpoint asks for.
+# These MoE backends quantise weights or activations further than the checkpoint specifies.
 _QUANTISING_MOE_BACKENDS: Final = (
     "aiter_flydsl_mxfp4_bf16",
     "aiter_triton_mxfp4_mxfp4",
@@ -140,7 +145,7 @@ _QUANTISING_MOE_BACKENDS: Final = (
 
 
 def separating_settings(vllm_config: Any) -> list[str]:
-    """`Configuration.name=value` of each setting that this engine's namespace must cover."""
+    """Returns `ConfigClass.name=value` for each setting that must be hashed into the namespace."""
     configs = {
         "VllmConfig": vllm_config,
         "ModelConfig": vllm_config.model_config,
@@ -161,13 +166,14 @@ def separating_settings(vllm_config: Any) -> list[str]:
     if internals.draft_keeps_kv(vllm_config):
         models["draft_model_impl"] = vllm_config.speculative_config.draft_model_config
     for name, model in models.items():
-        if code := internals.other_implementation(model):  # It may order a key's elements anew.
+        # A different model implementation may order the elements of K differently.
+        if code := internals.other_implementation(model):
             found.append(f"ModelConfig.{name}={code}")
     return found
 
 
 def separating_variables() -> list[str]:
-    """`NAME=value` of each environment variable of this process that the namespace must cover."""
+    """Returns `NAME=value` for each environment variable that must be hashed into the namespace."""
     values, defaults = internals.variables(variables.KEYED | variables.NEUTRAL)
     neutral = [name for name, some in variables.NEUTRAL_VALUES.items() if values.get(name) in some]
     return unknown_settings(values, defaults, known=neutral)

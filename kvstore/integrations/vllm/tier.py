@@ -1,13 +1,14 @@
-"""A store as a secondary tier of vLLM's own offloading (docs/vllm-tier.md).
+"""Makes kvstore a secondary tier of vLLM's own KV offloading (docs/vllm-tier.md).
 
-    GPU ⇄ vLLM's CPU tier: vLLM copies        vLLM's CPU tier ⇄ store: chunks.py copies
+vLLM copies chunks between the GPU and its CPU tier, and chunks.py copies them between the CPU tier
+and the store.
 
-vLLM names a chunk by its block hash and KV group. The namespace adds model, weights and layout
-(tier_spec.py), and a salt adds the weights' version (versions.py). vLLM shows a tier
-neither the engine's configuration nor its requests, so hooks on its connector hand these over.
+vLLM identifies a chunk by its block hash and KV group. The namespace adds the model, weights and
+layout (tier_spec.py), and a salt adds the weight version (versions.py). vLLM gives a tier neither
+the engine's configuration nor its requests, so hooks.py supplies them.
 
-After a change of the weights, vLLM's GPU cache and its CPU tier may answer with old KV, and a tier
-is not told of such hits. So nothing is saved until both have been empty. One thread.
+After a weight change, vLLM's GPU cache and CPU tier may serve stale KV without notifying the tier.
+Nothing is saved until both have been empty. Only the scheduler's thread may use the tier.
 """
 
 from __future__ import annotations
@@ -45,18 +46,19 @@ _RESULTS = {None: _Lookup.RETRY, True: _Lookup.HIT, False: _Lookup.MISS}
 
 @dataclass(slots=True)
 class _Tracked:
-    """A request since vLLM last looked for its prefix."""
+    """The tier's state for one unfinished request."""
 
     request: Any
     lookups: Lookups
-    outdated: bool  # its pages may hold KV of other weights
+    outdated: bool  # If true, the request's pages may hold KV from other weights.
 
 
 class KvstoreTier(_Base):
-    """What vLLM calls; the names are its own. `given` is the tier's entry in `secondary_tiers`."""
+    """Implements vLLM's `SecondaryTierManager`. `given` is its entry in `secondary_tiers`."""
 
     medium = _vllm.Medium.STORAGE
-    cache_hit_source = _sources.EXTERNAL_UNSPECIFIED  # The store has both DRAM and SSDs.
+    # The hit source is unspecified because a chunk may come from either DRAM or SSD.
+    cache_hit_source = _sources.EXTERNAL_UNSPECIFIED
 
     def __init__(self, *for_base: Any, **given: Any) -> None:
         super().__init__(*for_base, **internals.take_tier_arguments(given))
@@ -77,7 +79,7 @@ class KvstoreTier(_Base):
         if untested := VLLM_TIER.warning(internals.version()):
             _log.warning("%s", untested)
 
-    # ---- what the hooks hand over
+    # ---- callbacks from hooks.py
 
     def bind(self, connector: Any, block_pool: Any) -> None:
         """Opens the store while the engine starts. Raises InvalidArgument and NodeRefused."""
@@ -89,12 +91,14 @@ class KvstoreTier(_Base):
                 config, caches, offloading.config, self._options, self.block_size_bytes
             )
             self._block_pool, self.model_config = block_pool, config.model_config
-            self._caches_are_empty()  # Else it would fail after a weight update.
+            # This trial call detects a missing vLLM API now, instead of after a weight update.
+            self._caches_are_empty()
             watch_engine(self)
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        if len(offloading.groups) > 1:  # A hit needs the chains of all groups.
+        # A hit needs chunks of every KV group, which adaptive eviction would treat separately.
+        if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
         self._opened = Chunks(store, rows, self._warnings)
@@ -102,7 +106,7 @@ class KvstoreTier(_Base):
         self._warnings.compare(capacities)
 
     def _capacities(self) -> Capacities:
-        """The engine's own cache is the larger of its GPU cache and its CPU tier."""
+        """Returns the capacities of the store and of the larger of vLLM's GPU and CPU caches."""
         groups, chunk_bytes = list(self._offloading.groups.values()), self.block_size_bytes
         on_gpu = self._offloading.kv_cache_config.num_blocks * groups[0].tokens_per_block
         return Capacities(
@@ -118,7 +122,7 @@ class KvstoreTier(_Base):
         return self._opened
 
     def on_match(self, request: Any) -> None:
-        """vLLM is about to look for the request's prefix, also again after a preemption."""
+        """Tracks a request just before vLLM looks up its prefix, also after a preemption."""
         if self._caches_outdated and self._caches_are_empty():
             self._caches_outdated = False
         if request.mm_features and self.weights.encoder_outdated:
@@ -139,7 +143,11 @@ class KvstoreTier(_Base):
             self._chunks.name_prompt(tracked.lookups.salt, names)
 
     def _salt_of(self, request: Any) -> bytes:
-        """vLLM's hashes leave out which positions of a mixed prompt are embeddings."""
+        """Returns the salt for a request's keys.
+
+        It covers the weight version and which prompt positions are embeddings, since vLLM's hashes
+        omit both.
+        """
         if mask := request.prompt_is_token_ids:
             return self.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
         return self.weights.salt
@@ -155,26 +163,33 @@ class KvstoreTier(_Base):
             tracked.outdated = True
 
     def _caches_are_empty(self) -> bool:
-        """Other tiers and connectors keep their KV through a reset."""
+        """Returns whether all of the engine's other KV caches are known to be empty.
+
+        This is never true beside other tiers or connectors, which keep their KV through a reset.
+        """
         empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
         return self.alone and all(empty)
 
-    # ---- lookup → load
+    # ---- lookup and load
 
     def on_new_request(self, req_context: Any) -> Any:
-        """By this policy vLLM also offers the chunks that its CPU tier had already. The store may
-        have lost them, and takes no bytes of those that it has."""
+        """Asks vLLM to offer all of a request's chunks, even those already in its CPU tier.
+
+        The store may have evicted them, and chunks that it still holds are not transferred again.
+        """
         return _vllm.RequestContext(policy=_vllm.OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        if tracked is None:  # Another tier asks for a peer, whose weights are not known.
+        # An unknown request belongs to a peer engine, which may run different weights.
+        if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        for name in context.preempted_req_ids:  # It has saved chunks that were misses before.
+        # A preempted request's lookups are reset, since it has saved chunks that missed before.
+        for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
 
@@ -184,7 +199,8 @@ class KvstoreTier(_Base):
             self._fail(job)
             return
         rows = dict(zip(job.keys, job.chunk_ids.tolist(), strict=True))
-        names = sorted(rows, key=context.get_offload_key_position)  # Windows come in reverse.
+        # The chunks are sorted because vLLM lists sliding-window chunks in reverse.
+        names = sorted(rows, key=context.get_offload_key_position)
         lookups = self._tracked[context.req_id].lookups
         self._chunks.load(job.job_id, lookups, names, [rows[name] for name in names])
 
@@ -193,9 +209,10 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            self._distrust_caches()  # The CPU tier has these chunks now.
+            self._distrust_caches()  # The request's stale chunks are now in vLLM's CPU tier.
             self._warnings.say("outdated", self._why_outdated())
-        elif read_limits(tracked.request.kv_transfer_params).save_end(1):  # vLLM ignores a bad one.
+        # vLLM ignores a malformed `max_offload_tokens`, so the tier enforces it as 0.
+        elif read_limits(tracked.request.kv_transfer_params).save_end(1):
             self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
             return
         self._fail(job)
@@ -210,8 +227,11 @@ class KvstoreTier(_Base):
         return f"{why} until reset_prefix_cache(reset_connector=True)"
 
     def _chains(self, job: Any, request: Any) -> list[Chain]:
-        """A job is a set of chunks of all groups. The store evicts a chain from its tail and keeps
-        it on one node, so it needs their order, and with full attention their prefix."""
+        """Sorts a job's chunks into runs of consecutive chunks for each KV group.
+
+        The store evicts a sequence from its end and keeps it on one node, so it needs the order of
+        the chunks and, for full attention, their prefix.
+        """
         by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
         for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
             end = job.req_context.get_offload_key_position(key)
@@ -222,7 +242,7 @@ class KvstoreTier(_Base):
             for chain in _chains_of(self._offloading.groups[group], by_end, request.block_hashes)
         ]
 
-    # ---- ends
+    # ---- job completion and shutdown
 
     def get_finished_jobs(self) -> Iterable[Any]:
         ended, self._ended = self._ended + self._chunks.poll(), []
@@ -249,11 +269,15 @@ class KvstoreTier(_Base):
 def _chains_of(
     group: Any, by_end: dict[int, tuple[bytes, int]], hashes: list[bytes]
 ) -> Iterator[Chain]:
-    """`by_end` has one group's keys and rows, by the tokens at which their chunks end."""
+    """Yields a `Chain` for each run of consecutive chunks in one KV group.
+
+    `by_end` maps the token at which a chunk ends to its (key, row).
+    """
     size, step = group.tokens_per_chunk, group.hashes_per_chunk
     whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))
     runs = [(run.start, [(number + 1) * size for number in run]) for run in whole]
-    runs += [(end // size, [end]) for end in by_end if end % size]  # A prompt's partial tail.
+    # A partial chunk at the end of a prompt is saved as a separate run.
+    runs += [(end // size, [end]) for end in by_end if end % size]
     for first, ends in runs:
         before = hashes[step - 1 : first * step : step]
         if group.sliding_window_size_in_chunks is not None:

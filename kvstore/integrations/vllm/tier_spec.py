@@ -1,7 +1,7 @@
-"""The namespace of the secondary tier's chunks, and the engines that it refuses.
+"""Derives the namespace of the offload tier's chunks, and refuses unsupported engines.
 
-A chunk is a row of vLLM's CPU tier as it is: the pages of all ranks, in the order of the attention
-backend. So the namespace covers everything that may decide that order.
+A chunk is a raw row of vLLM's CPU tier, which holds the pages of all ranks in the attention
+backend's layout. The namespace therefore covers everything that may affect that layout.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from kvstore.integrations.weights import model_name
 
 
 def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises InvalidArgument that names what the tier cannot cache, and what the user can do."""
+    """Raises InvalidArgument, with a reason and advice, if the tier cannot serve the engine."""
     parallel = vllm_config.parallel_config
 
     def refuse(why: str, advice: str) -> NoReturn:
@@ -62,7 +62,10 @@ def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
 def spec_of(
     vllm_config: Any, kv_cache_config: Any, offloading: Any, options: TierOptions, row_bytes: int
 ) -> tuple[kvstore.BlockSpec, dict[str, str]]:
-    """Also returns its facts. `offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument."""
+    """Returns the BlockSpec of the chunks, and the settings behind it for `kvstore explain`.
+
+    `offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument.
+    """
     facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
     weights = with_variables(weights_of(vllm_config, options.weights))
     spec = kvstore.BlockSpec(
@@ -79,7 +82,11 @@ def spec_of(
 
 
 def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
-    """The workers choose the attention backend, by vLLM's version, the GPU and these options."""
+    """Returns everything that may affect a chunk's byte layout.
+
+    Only the workers know the attention backend, so the list has the inputs of their choice: vLLM's
+    version, the GPU and the attention options.
+    """
     cache = vllm_config.cache_config
     literal = VLLM_TIER.is_literal(internals.version())
     dtype = offloading.model.dtype if literal else cache_dtype(vllm_config)
@@ -104,6 +111,6 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
         *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
         internals.environment("VLLM_PP_LAYER_PARTITION"),
         media_settings(vllm_config),
-        # Other hashes share nothing anyway, but another namespace shows that in the log.
+        # Hash settings are included so that engines with different hashes log different namespaces.
         *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),
     ]

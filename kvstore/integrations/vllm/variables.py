@@ -1,7 +1,8 @@
-"""Each environment variable that the tested releases of vLLM declare, by what it does to the KV.
+"""Classifies the environment variables of the tested vLLM releases by their effect on the KV.
 
-One that is neither keyed nor neutral enters the namespace unless it has its default, so an unknown
-one does too. A test fails on a variable that none of the three lists has.
+A variable that is in neither KEYED nor NEUTRAL, including an unknown one, is hashed into the
+namespace unless it has its default value. A test fails if a declared variable is missing from all
+three lists.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from kvstore.integrations.releases import variable_names
 
-# The groups, the layout of their pages, the weight files or vLLM's hash of a video show the effect.
+# Keys already reflect these variables through the KV groups, layout, weights or video hashes.
 KEYED: Final = variable_names(
     "VLLM_",
     """
@@ -19,8 +20,9 @@ KEYED: Final = variable_names(
     """,
 )
 
-# They route to other experts, quantise anew, reorder a page, give a draft other input, or promise
-# results that others' KV would break.
+# Engines must agree on these variables to share KV.
+# A variable is listed if it changes expert routing, quantisation, page layout or draft input.
+# BATCH_INVARIANT is listed because KV from other engines would break its guarantee.
 SEPARATING: Final = variable_names(
     "VLLM_",
     """
@@ -34,11 +36,11 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# With these values a separating variable only chooses a kernel.
+# With these values, a variable in SEPARATING only selects a kernel and does not affect the KV.
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
-# Builds, paths, addresses, logs, limits, and the choice among kernels for one computation.
-# The NVFP4 dispatch only moves a quantisation that the checkpoint asks for.
+# These variables only set build options, paths, addresses, logging, limits or equivalent kernels.
+# NVFP4 dispatch is harmless, since it only moves a quantisation that the checkpoint requires.
 NEUTRAL: Final = variable_names(
     "VLLM_",
     """

@@ -1,11 +1,11 @@
-"""Which weights an engine has now, as a salt for its keys.
+"""Tracks the version of an engine's weights as a salt for its block keys.
 
-1. At the start the salt is empty, since the namespace covers the weight files.
-2. Once the weights may have changed it is random, so no other engine shares these keys.
-3. When the trainer names their version it follows from the run's name and that version, so
-   replicas share again. The next change leads back to 2.
+1. At startup the salt is empty, since the namespace covers the weight files.
+2. Once the weights may have changed, the salt is random, so no other engine shares the keys.
+3. When the trainer sets a weight version, the salt is derived from the run's name and that version,
+   so replicas share KV again. The next change leads back to step 2.
 
-One thread: the scheduler's.
+Only the scheduler's thread may use this module.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _VERSION_TAG: Final = "kvstore.weight-version.v1"
 
 
 def read_run(options: AdapterOptions) -> str:
-    """The option `run`. Raises InvalidArgument."""
+    """Returns the "run" option. Raises InvalidArgument if "fixed_weights" is set as well."""
     run = options.text("run")
     if run and options.flag("fixed_weights"):
         raise InvalidArgument(
@@ -36,17 +36,21 @@ def read_run(options: AdapterOptions) -> str:
 
 
 class WeightVersion:
-    """`on_change` is called after each change of `salt`. From then on, neither running requests
-    nor hits in vLLM's own caches may be saved: their KV is of the weights before."""
+    """Holds the key salt for the current weights, and calls `on_change` whenever it changes.
+
+    After a change, KV from running requests or from vLLM's own caches must not be saved, because it
+    was computed with the previous weights.
+    """
 
     def __init__(self, run: str, *, fixed: bool, on_change: Callable[[], None]) -> None:
         self._run, self._fixed, self._on_change = run, fixed, on_change
         self.salt = b""
-        self.named = False  # the salt is a version's
-        self.encoder_outdated = False  # vLLM's encoder cache has outputs from before that version
+        self.named = False  # If true, the salt comes from a weight version that a trainer set.
+        # If true, vLLM's encoder cache holds outputs from before the current weight version.
+        self.encoder_outdated = False
 
     def forget(self, why: str) -> None:
-        """The weights may be others from now on."""
+        """Switches to a random salt after a possible weight change, unless weights are fixed."""
         if self._fixed:
             return
         if self._run and (self.named or not self.salt):
@@ -62,7 +66,7 @@ class WeightVersion:
         self._on_change()
 
     def name(self, version: object, *, encoder_cached: bool) -> None:
-        """The weights are those of this version. Without a run's name, versions mean nothing."""
+        """Derives the salt from a trainer's weight version. Does nothing unless "run" is set."""
         if not self._run:
             return
         if version in ("", None):
@@ -81,7 +85,7 @@ class WeightVersion:
         self._on_change()
 
     def shared_as(self, namespace_id: bytes) -> str:
-        """A name that is equal for engines that share keys; empty if no other engine can."""
+        """Returns an id common to all engines that share keys, or "" if the keys are private."""
         if self.named:
             return hashlib.sha256(namespace_id + self.salt).hexdigest()
         return "" if self.salt else namespace_id.hex()

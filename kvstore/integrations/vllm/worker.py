@@ -1,6 +1,7 @@
-"""A worker's side of the connector: it moves pages between vLLM's memory and the store.
+"""The worker side of the connector, which moves pages between vLLM's memory and the store.
 
-No failure of a save or a load leaves this file as an exception: it becomes a miss. One thread.
+A failed load or save never raises an exception, and only results in a cache miss. Only one thread
+may use a `Worker`.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-_IDLE_WAIT_S: Final = 0.005  # so long a new request may wait for an empty step to end
+# An empty step waits at most this long for a load, since the wait delays new requests.
+_IDLE_WAIT_S: Final = 0.005
 
 
 def _show_library_log() -> None:
-    """vLLM shows only its own loggers' lines, and ours say when the pool is pinned."""
+    """Sends kvstore's log to vLLM's handlers, so that users see when the pool is page-locked."""
     library = logging.getLogger("kvstore")
     if not library.hasHandlers():
         library.handlers = list(logging.getLogger("vllm").handlers)
@@ -45,16 +47,17 @@ def _show_library_log() -> None:
 
 
 class Worker:
-    """The pages of one rank of one stage."""
+    """Loads and saves the KV pages of one tensor-parallel rank in one pipeline stage."""
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
-            # vLLM's attention uses AMX without asking Linux for it. A prefill's products do ask,
-            # but after a hit there may be none, and the process would die of SIGILL.
+            # vLLM's CPU attention uses AMX without requesting permission from Linux.
+            # A hit can skip the prefill matmuls that enable AMX, which would then cause SIGILL.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
-        self._layers = layers_by_spec(kv_cache_config)  # before vLLM adds those that share KV
+        # The layers are listed now, before vLLM adds those that share another layer's KV.
+        self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
         self._views: list[list[Any]] = []
@@ -62,27 +65,35 @@ class Worker:
         self._idle = False
         self._queued = QueuedSteps(internals.promised_depth(vllm_config))
         self._store: kvstore.Store | None = None
-        self._probe: kvstore.Store | None = None  # It holds the pins that the start has made.
-        self._pins = (0, 0, 0)  # as the metrics have them
+        # This connection keeps the node's pool page-locked from startup on.
+        self._probe: kvstore.Store | None = None
+        # `_pins` holds the page-locking totals that were last reported to the metrics.
+        self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
-        # Of the other splits. The first cache's `fence` and `drain` cover their loads too.
+        # There is one store and cache for each other pipeline split that the worker loads from.
+        # `_cache.fence` and `_cache.drain` also cover the loads from other pipeline splits.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
-        self._loaded: set[str] = set()  # requests whose load has ended, well or not
+        # The loads of these requests have finished, whether or not they succeeded.
+        self._loaded: set[str] = set()
         self._failed_loads: set[str] = set()
         self._failed_pages: set[int] = set()
-        self._spoiled: set[str] = set()  # requests whose KV of this step may be wrong
-        self._handled: BaseException | None = None  # by the step's caller, when the step began
+        # The KV that this step computes for these requests may be wrong, so it is not saved.
+        self._spoiled: set[str] = set()
+        # `_handled` is the exception, if any, that the caller was handling when the step began.
+        self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
-        self._unreported: set[int] = set()  # saves
+        # The results of these saves have not been reported to the scheduler yet.
+        self._unreported: set[int] = set()
         self.layers = StepLayers()
         self.adapters = WorkerAdapters()
-        self._loading: list[Move] = []  # layer by layer, in this step
-        self._saving: dict[int, Exception | None] | None = None  # likewise; why one has not begun
+        self._loading: list[Move] = []  # These loads run layer by layer in the current step.
+        # Each layer-wise save of this step maps to the error that kept it from starting, or None.
+        self._saving: dict[int, Exception | None] | None = None
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        """Describes vLLM's memory. The store is opened when the scheduler has named it."""
+        """Records vLLM's KV memory. The store opens later, when the scheduler sends its `Setup`."""
         replicas = functools.cache(internals.head_replicas)
         for table, form, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
@@ -91,14 +102,18 @@ class Worker:
             self._views.append(views)
 
     def pin(self) -> None:
-        """A private node starts later, and has no memory to pin until blocks arrive."""
+        """Page-locks the pool of a shared node during startup.
+
+        A private node is skipped, because it starts later and allocates memory only as blocks
+        arrive.
+        """
         if self._options.private is None and self._groups:
             _show_library_log()
             form = self._groups[0].group.block_spec(get_tp_group().world_size)
             self._probe = pin_at_start(self._options.connection, form, self._views[0])
 
     def begin_step(self, plan: Plan) -> None:
-        """Before vLLM writes any page in this step."""
+        """Applies the step's connector metadata. Must be called before vLLM writes any page."""
         if plan.describe:
             stage, rank = get_pp_group().rank_in_group, get_tp_group().rank_in_group
             host = socket.gethostname()
@@ -114,7 +129,7 @@ class Worker:
         self.fence(plan.fresh)
 
     def pause(self) -> None:
-        """vLLM may unmap or write any page before the next step."""
+        """Waits for all transfers, since vLLM may unmap or write any page before the next step."""
         self._queued.add(None, computes=False)
         self.fence(None)
 
@@ -139,15 +154,18 @@ class Worker:
         self.layers.name({i: names for i, (_, _, names) in enumerate(self._layers, first)})
 
     def fence(self, pages: list[int] | None) -> None:
-        """Waits until no transfer touches these pages; None stands for all."""
+        """Waits until no transfer uses any of `pages`, or for all transfers if it is None."""
         if self._cache is not None and pages != []:
             self._cache.fence(pages)
 
     def load(self, loads: list[Move]) -> None:
-        """Starts the loads. With `"load": "sync"` it waits for them, or each layer does."""
+        """Starts the step's loads.
+
+        With `"load": "sync"` it also waits for them, unless they run layer by layer.
+        """
         by_layer = self._loads_by_layer(loads)
         for move in loads:
-            assert self._cache is not None  # the scheduler plans nothing before its Setup
+            assert self._cache is not None  # The scheduler sends no loads before its `Setup`.
             ordered = not self._queued.leave_alone(move.pages())
             try:
                 if move.lora_ticket:
@@ -163,7 +181,8 @@ class Worker:
                     _, cache = self._others[other.split]
                     blocks += cache.load(other.keys, other.spans, tag=move.request, ordered=ordered)
                 self._stats.add("blocks_asked_for", blocks)
-            except Exception as error:  # of whatever kind: vLLM computes instead
+            # After any error, the load is reported as failed so that vLLM can recompute.
+            except Exception as error:
                 self._give_up("load", move, error)
                 self._cache.load(move.keys, [], tag=move.request)
                 self._failed_loads.add(move.request)
@@ -173,7 +192,10 @@ class Worker:
         self._spoiled = self._wait_for(loads) if waits else set()
 
     def _loads_by_layer(self, loads: list[Move]) -> bool:
-        """Shards of another tensor-parallel size, and blocks of another split, come whole."""
+        """Returns whether the step's loads can run layer by layer.
+
+        Blocks saved with another tensor-parallel size or pipeline split can only be loaded whole.
+        """
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
         assert self._store is not None
@@ -183,7 +205,7 @@ class Worker:
         return len(self._groups) == 1 and own
 
     def _end_layer_loads(self) -> None:
-        """After the forward pass, and before anything of it is saved."""
+        """Finishes the layer-wise loads. Call it after the forward pass and before saves commit."""
         loads, self._loading = self._loading, []
         if loads and not self.layers.end_loads():
             _log.warning("vLLM does not wait for each layer of this model; loads now come whole")
@@ -193,19 +215,22 @@ class Worker:
             self._spoiled = self._wait_for(loads)
 
     def _wait_for(self, loads: list[Move]) -> set[str]:
-        """Requests that have lost a block on any rank: each rank computes from what all have."""
+        """Waits for synchronous loads, and returns the requests whose load failed on any rank.
+
+        A failure on one rank corrupts the KV that all ranks go on to compute.
+        """
         self.fence([page for move in loads for page in move.pages()])
         self._drain()
         lost = torch.tensor([move.request in self._failed_loads for move in loads], device="cpu")
         lost = lost.int()
         if get_tp_group().world_size > 1:
             torch.distributed.all_reduce(lost, group=get_tp_group().cpu_group)
-        self._loaded.clear()  # vLLM does not wait for these
+        self._loaded.clear()  # vLLM expects no completion report for synchronous loads.
         self._failed_loads.clear()
         return {move.request for move, count in zip(loads, lost, strict=True) if count}
 
     def save_layer(self, layer: str, saves: dict[int, Move]) -> None:
-        """This layer is computed. The step's first one begins its saves."""
+        """Saves a layer that was just computed. The step's first layer also starts the saves."""
         if not self._options.layerwise or self._cache is None:
             return
         if self._saving is None:
@@ -217,16 +242,19 @@ class Worker:
         assert self._cache is not None
         try:
             self.layers.save(self._cache, number, move)
-        except Exception as error:  # of whatever kind: `save` reports it
+        except Exception as error:  # `save` reports the error at the end of the step.
             return error
         return None
 
     def save(self, saves: dict[int, Move]) -> None:
-        """Starts the saves, or ends those that went layer by layer. Each is reported once, also if
-        it never began."""
+        """Starts the step's saves, or commits those that ran layer by layer.
+
+        Each save is reported to the scheduler exactly once, even if it never started.
+        """
         self._end_layer_loads()
         refused = set()
-        if sys.exc_info()[1] is not self._handled:  # vLLM also calls this when the step has raised
+        # vLLM also calls this method after the step has raised, when the KV must not be saved.
+        if sys.exc_info()[1] is not self._handled:
             self._spoiled |= {move.request for move in saves.values()}
         else:
             refused = self.adapters.refused(saves)
@@ -246,13 +274,13 @@ class Worker:
                 else:
                     blocks = self.layers.end_save(number, keep=move.request not in self._spoiled)
                 self._stats.add("blocks_to_save", blocks)
-            except Exception as error:  # of whatever kind: it is a later miss
+            except Exception as error:  # A failed save only causes a cache miss later.
                 self._give_up("save", move, error)
-                self.fence(move.pages())  # some of its groups may have begun
+                self.fence(move.pages())  # Some of the save's KV groups may already be in flight.
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
-        """Reports it, unless that was done; whether it was not."""
+        """Queues a save's result for the scheduler. Returns False if it was already reported."""
         if news := number in self._unreported:
             self._unreported.remove(number)
             self._report.saves.append((number, stored))
@@ -291,10 +319,10 @@ class Worker:
         self._stats.add("blocks_lost", len(pages))
 
     def take_loads(self) -> tuple[set[str], set[str]]:
-        """Requests whose background load has ended, and those of them that lost a block."""
+        """Returns the requests whose asynchronous load has finished, and the subset that failed."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
-        self._idle = False  # vLLM's polls between the steps must not sleep.
+        self._idle = False  # Later calls are vLLM's polls between steps, which must not block.
         self._drain()
         loaded, self._loaded = self._loaded, set()
         failed = self._failed_loads & loaded
@@ -302,18 +330,18 @@ class Worker:
         return loaded, failed
 
     def take_failed_pages(self) -> set[int]:
-        """Pages whose block did not come."""
+        """Returns the pages that have failed to load since the last call."""
         failed, self._failed_pages = self._failed_pages, set()
         return failed
 
     def take_report(self) -> Report | None:
-        """What the scheduler has not heard yet."""
+        """Returns the pending report for the scheduler, or None if there is nothing to report."""
         report, self._report = self._report, Report([], [])
         report.lora = self.adapters.take_report()
         return report if report.workers or report.saves or report.lora else None
 
     def take_stats(self) -> Stats | None:
-        """Counts since the last call, and the pins if they have changed."""
+        """Returns the counters since the last call, and the page-locking totals if they changed."""
         stats, self._stats = self._stats, Stats()
         if (pins := _core.pin_totals()) != self._pins:
             stage, ranks = get_pp_group().rank_in_group, get_tp_group()
@@ -322,7 +350,7 @@ class Worker:
         return None if stats.is_empty() else stats
 
     def close(self) -> None:
-        """The last saves may end first; each has its deadline."""
+        """Waits until the remaining transfers finish or time out, and closes the stores."""
         if self._store is not None:
             self.fence(None)
             for store, _ in self._others:
