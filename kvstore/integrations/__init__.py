@@ -1,5 +1,7 @@
-"""The adapters, by engine or library: its calls in terms of a store. Each has a package or a file
-prefix. Modules that have moved into a package can still be imported by their released names.
+"""Adapters that connect inference engines and libraries to kvstore.
+
+Each adapter is a module or a package. Modules that have moved into a package can still be imported
+by their released names.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
-# By package, the modules PACKAGE.NAME that release 0.3.0 had as PACKAGE_NAME.
+# These modules are now PACKAGE.NAME, but release 0.3.0 shipped them as PACKAGE_NAME.
 _MOVED: Final = {
     "mooncake": "buffers nodes objects pins ranges tensors upserts values",
     "sglang": "pages weights",
@@ -25,14 +27,14 @@ _ALIASES: Final = {
 
 
 class _AliasImporter:
-    """Imports a released name as the very module that has its code now."""
+    """An import hook that resolves a module's old name to the module at its new location."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         # mypy wants a subclass of Loader, but Python needs only the two methods below.
         return ModuleSpec(name, self) if name in _ALIASES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Python makes an empty module, which `exec_module` replaces."""
+        """Lets Python create an empty default module, which `exec_module` then replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(_ALIASES[module.__name__])

@@ -1,7 +1,8 @@
-"""How large a store must be to matter to an engine, and how large a private node may be.
+"""Computes how large a store must be to help an engine, and how large a private node may grow.
 
-An engine asks only for what its own cache has evicted, and saves all that it computes. So a store
-that is smaller than that cache has evicted the same blocks before. All sizes are in bytes.
+An engine saves every block that it computes, but only asks for blocks that its own cache has
+evicted. A store smaller than that cache has already evicted those blocks too. All sizes are in
+bytes.
 """
 
 from __future__ import annotations
@@ -18,23 +19,26 @@ PRIVATE_BYTES_MIN: Final = 4 << 30
 _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
-_USUAL_GPUS: Final = 8  # A host that shows no GPU is shared as if it had this many.
-# A real root cgroup has no memory.max, so one that has is a container's view.
+_USUAL_GPUS: Final = 8  # A host with no visible GPU is assumed to have this many GPUs.
+# Each of these files indicates a container, since a host's root cgroup has no memory.max.
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """The memory that a host or a cgroup can spare, and the GPUs whose engines share it."""
+    """The spare memory of a host or cgroup, and the number of GPUs whose engines share it."""
 
     spare_bytes: int
     gpus: int
 
 
 def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
-    """The bounds on a pool, which with `huge_pages` must lie in reserved ones. Tests make up a
-    `root`."""
+    """Returns the host and cgroup memory limits that a private node's pool must stay within.
+
+    With `huge_pages`, the only limit is the reserved huge pages. Tests pass a fake file system as
+    `root`.
+    """
     top, memory = Path(root or "/"), _core.host_memory(root)
     of_pod = len(list(top.glob("dev/nvidia[0-9]*")))
     of_host = len(list(top.glob("sys/bus/pci/drivers/nvidia/*:*"))) or of_pod or _USUAL_GPUS
@@ -45,14 +49,18 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
         return [host, Room(memory["of_cgroup"], of_pod or of_host)]
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
-    # A container cannot see a limit of its pod, at which the kernel would kill the engine too.
+    # A container cannot see its pod's memory limit, so it is assumed to have no spare memory.
+    # Exceeding the pod's limit would make the kernel kill the engine too.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
-    """The default limit for an engine with such a cache on so many GPUs. All private nodes together
-    take at most half of each room, and an engine's share goes by its GPUs. At a low `utilization`
-    of their memory, other engines share those too."""
+    """Returns the default pool size of the private node of an engine that runs on `gpus` GPUs.
+
+    The target is twice `cache_bytes`. All private nodes together get at most half of the spare
+    memory, in proportion to their GPUs. A low GPU memory `utilization` suggests that several
+    engines share each GPU, and reduces the share.
+    """
     engines = max(1, int(1 / utilization))
     shares = [
         room.spare_bytes // (2 * engines) * min(gpus, room.gpus) // room.gpus for room in rooms
@@ -62,14 +70,17 @@ def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: f
 
 
 def advised_size(cache_bytes: int) -> str:
-    """The size of a store behind caches of that size in all, as an option takes it."""
+    """Returns the recommended store size, such as "64GiB", for `cache_bytes` of engine cache."""
     return f"{-(-_TIMES_OWN_CACHE * cache_bytes // _GIB)}GiB"
 
 
 @dataclass(frozen=True, slots=True)
 class Capacities:
-    """A store's DRAM and SSD beside an engine's own cache, which counts as the store would keep it.
-    `store_bytes` is 0 if the store has not answered."""
+    """Compares a store's capacity (DRAM plus SSD) with that of an engine's own cache.
+
+    `engine_bytes` is the space that the engine's cached blocks would take in the store.
+    `store_bytes` is 0 if the store has not answered.
+    """
 
     store_bytes: int
     engine_bytes: int
@@ -82,7 +93,7 @@ class Capacities:
         return f"the store holds {store:,} tokens, and the engine's own cache {engine:,}"
 
     def warning(self, *, private: bool = False) -> str:
-        """It is empty unless the store is the smaller one."""
+        """Returns a warning if the store is smaller than the engine's cache, and "" otherwise."""
         if not 0 < self.store_bytes < self.engine_bytes:
             return ""
         size = advised_size(self.engine_bytes)

@@ -1,6 +1,7 @@
-"""How the adapters reach a store, and what they tell the operator when it is away.
+"""Connects the adapters to a store, and logs warnings when the store is unreachable.
 
-An absent store is a miss for them, never an error. Threads: any.
+The adapters treat an unreachable store as a cache miss, never as an error. Any thread may use these
+classes.
 """
 
 from __future__ import annotations
@@ -23,35 +24,45 @@ from kvstore.integrations.capacity import Capacities
 from kvstore.spec import CHECK_MODEL
 from kvstore.types import Status, Statuses
 
-TIMEOUT_S: Final = 5.0  # a batch may have hundreds of MiB
-MATCH_TIMEOUT_S: Final = 1.0  # engines ask beside their scheduler, where a false miss costs more
-REPEAT_S: Final = 60.0  # between two warnings of one kind
+TIMEOUT_S: Final = 5.0  # The timeout allows for a batch of hundreds of MiB.
+# Lookups run off the engine's scheduler thread, so waiting costs less than a false miss would.
+MATCH_TIMEOUT_S: Final = 1.0
+REPEAT_S: Final = 60.0  # Two warnings of the same kind are at least this far apart.
 _NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
 _OF_TOKEN: Final = re.compile(r"\btoken=")
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Where a store is, and how to talk to it."""
+    """The address, connection options and tenant with which an adapter connects to a store."""
 
     address: str
     options: ConnectOptions
     tenant: str
 
     def connect(self, spec: kvstore.BlockSpec, **changes: Any) -> kvstore.Store:
-        """The store may come later. Raises InvalidArgument, and NodeRefused for a wrong token."""
+        """Connects to the store, which does not have to be running yet.
+
+        Raises InvalidArgument, or NodeRefused if the token is wrong.
+        """
         try:
             return kvstore.connect(self.address, spec, **(asdict(self.options) | changes))
         except NodeRefused as error:
             raise NodeRefused(_with_advice(str(error))) from None
 
     def probe(self) -> kvstore.Store:
-        """A store for the time before the engine's namespace is known. Raises as `connect`."""
+        """Connects under a placeholder namespace, for use before the engine's own is known.
+
+        Raises the same errors as `connect`.
+        """
         name = CHECK_MODEL
         return self.connect(kvstore.BlockSpec(name, tenant=self.tenant, block_bytes=None))
 
     def store_bytes(self) -> int:
-        """The DRAM and SSD of all nodes, or 0 if the store is away. Raises as `connect`."""
+        """Returns the total DRAM and SSD capacity of all nodes, or 0 if the store is unreachable.
+
+        Raises the same errors as `connect`.
+        """
         with self.probe() as store:
             if store.transport == "none yet":
                 return 0
@@ -62,25 +73,31 @@ class Connection:
         return usage.pool_bytes + usage.ssd_capacity_bytes
 
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
-        """Tells the store what that namespace is made of. While the result is open, it also tells
-        a store that starts later. Raises as `connect`."""
+        """Reports the settings (`facts`) behind a namespace to the store, for `kvstore explain`.
+
+        Keep the returned Store open, so that a store that starts later gets the report too. Raises
+        the same errors as `connect`.
+        """
         return self.connect(facts_spec(spec, facts), connections=1)
 
 
 def _with_advice(message: str) -> str:
-    """The store's words about a token name arguments that an adapter's user cannot pass."""
+    """Adds a hint to errors that suggest `token=`, which an adapter's user cannot pass."""
     return (
         f"{message} (an adapter reads KVSTORE_TOKEN_FILE)" if _OF_TOKEN.search(message) else message
     )
 
 
 def token_of_environment() -> Path | None:
-    """A path is read again when its token is rotated."""
+    """Returns the path in KVSTORE_TOKEN_FILE, or None if the variable is not set.
+
+    The client gets the path instead of the token so that it can reread a rotated token.
+    """
     return Path(named) if (named := os.environ.get("KVSTORE_TOKEN_FILE")) else None
 
 
 class Throttle:
-    """Lets each kind of message through once in so many seconds."""
+    """Limits each kind of log message to one in every interval of `seconds`."""
 
     def __init__(self, seconds: float = REPEAT_S) -> None:
         self._seconds = seconds
@@ -88,7 +105,7 @@ class Throttle:
         self._next_s: dict[str, float] = {}
 
     def due(self, kind: str) -> bool:
-        """Whether this kind may be said now. If so, its pause begins."""
+        """Returns whether a message of this kind may be logged now, and if so starts its pause."""
         with self._lock:
             now = time.monotonic()
             if now < self._next_s.get(kind, now):
@@ -98,7 +115,7 @@ class Throttle:
 
 
 class Warnings:
-    """Logs each kind of trouble once a minute, and that the store is back."""
+    """Logs each kind of store failure at most once a minute, and logs when the store recovers."""
 
     def __init__(self, log: logging.Logger, address: str) -> None:
         self._log, self._address = log, address
@@ -106,25 +123,26 @@ class Warnings:
         self._away = False
 
     def say(self, kind: str, message: str) -> None:
-        """Unless something of this kind was said within a minute."""
-        if (advised := _with_advice(message)) != message:  # An absent store must not hide this.
+        """Logs a warning, unless one of the same kind was logged within the last minute."""
+        # Token errors are throttled separately, so that outage warnings do not hide them.
+        if (advised := _with_advice(message)) != message:
             kind, message = "token", advised
         if self._throttle.due(kind):
             self._log.warning("kvstore at %s: %s", self._address, message)
 
     def away(self, why: object = "") -> None:
-        """The store could not be asked."""
+        """Warns that the store is unreachable."""
         self._away = True
         self.say("away", f"no answer, so calls miss or fail{f': {why}' if why else ''}")
 
     def answered(self) -> None:
-        """The store could be asked."""
+        """Records that the store has answered, and logs the recovery if it was unreachable."""
         if self._away:
             self._away = False
             self._log.info("kvstore at %s answers", self._address)
 
     def connected(self, store: kvstore.Store, what: str) -> None:
-        """The line at the start, which says `what` is cached."""
+        """Logs the startup line, which says what is cached, where, and over which transport."""
         namespace = store.spec.namespace_id[:4].hex()
         told = (what, namespace, self._address, store.transport)
         self._log.info("kvstore caches %s (namespace %s) at %s, transport %s", *told)
@@ -132,14 +150,14 @@ class Warnings:
             self.away(store.transport_reason)
 
     def compare(self, capacities: Capacities) -> None:
-        """Logs both sizes, as a warning if the store is too small."""
+        """Logs the capacities of the store and the engine, and warns if the store is smaller."""
         if small := capacities.warning():
             self.say("size", small)
         else:
             self._log.info("kvstore at %s: %s", self._address, capacities)
 
     def check(self, verb: str, result: Statuses) -> None:
-        """Tells of the blocks of a put or get that failed. A miss is no failure."""
+        """Warns if any block of a put or get failed. A miss does not count as a failure."""
         if failed := result.codes.tobytes().translate(None, _NO_FAILURE):
             why = getattr(result, "message", "")
             self.say(

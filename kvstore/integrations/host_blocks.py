@@ -1,7 +1,10 @@
-"""Which of an engine's blocks are on its own host, in which tier, and what has not been told yet.
+"""Tracks which of an engine's blocks are stored on its own host, and in which tier.
 
-The host's nodes name the keys that have changed, and are then asked for the tiers of those that
-the engine knows. A block is in the lowest tier of any of its shards. One thread; no clock.
+The host's nodes report the keys that have changed. `HostBlocks` then queries the tiers of the
+changed blocks that it tracks, and queues each change for the caller. A block counts as being in the
+slowest tier of any of its shards.
+
+The classes are not thread-safe, and do not read the clock.
 """
 
 from __future__ import annotations
@@ -18,14 +21,18 @@ from kvstore import _core
 from kvstore.spec import CHAIN_BYTES
 from kvstore.types import KEY_BYTES
 
-ABSENT, DRAM, SSD = 0, 1, 2  # as `Store.watch` has them
+ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
-ABSENT_SHARE: Final = 8  # Of that bound; absent blocks may still arrive, as replicas do.
+# Up to an eighth of `blocks_max` absent blocks stay tracked, since a replica may still arrive.
+ABSENT_SHARE: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """`keys` are those of all its shards. `about` and `index` are the caller's."""
+    """A tracked block, with its current tier and the tier that was last reported for it.
+
+    `keys` holds the concatenated keys of all its shards. Only the caller uses `about` and `index`.
+    """
 
     name: Hashable
     keys: bytes
@@ -35,29 +42,35 @@ class Block:
     told: int = ABSENT
 
     def chains(self) -> set[bytes]:
-        """Its keys without their ranks."""
+        """Returns the block's chain hashes, which are its keys without the shard suffix."""
         return {self.keys[at : at + CHAIN_BYTES] for at in range(0, len(self.keys), KEY_BYTES)}
 
 
 class HostBlocks:
-    """Beyond `blocks_max`, the blocks that were added longest ago count as absent."""
+    """Tracks up to `blocks_max` blocks. Beyond that, the oldest are reported as absent."""
 
     def __init__(self, store: kvstore.Store, blocks_max: int = BLOCKS_MAX) -> None:
         self._store, self._blocks_max = store, blocks_max
-        self._blocks: dict[Hashable, Block] = {}  # the oldest first
+        self._blocks: dict[Hashable, Block] = {}  # The oldest block comes first.
         self._by_chain: dict[bytes, tuple[Block, ...]] = {}
-        # These two are sets that keep their order.
+        # `_absent` and `_unsure` are dicts that serve as ordered sets.
         self._absent: dict[Block, None] = {}
         self._unsure: dict[Block, None] = {}
-        self._untold: dict[Hashable, Block] = {}  # by name, also if it is forgotten
+        # Blocks wait here until their tier change is reported, even if no longer tracked.
+        self._untold: dict[Hashable, Block] = {}
         self._answers = True
-        self._anew = False  # A node has come or gone, and what is absent now may return with it.
+        # After a node joins or leaves, absent blocks stay tracked because they may come back.
+        self._anew = False
 
     def __len__(self) -> int:
         return len(self._blocks)
 
     def add(self, block: Block) -> None:
-        """It takes the place of a block of its name, and what was told of that."""
+        """Starts tracking a block.
+
+        If one with the same name is already tracked, the new block replaces it and inherits its
+        current and reported tiers.
+        """
         if (known := self._blocks.get(block.name)) is not None:
             block.tier = known.tier
             self._forget(known)
@@ -70,7 +83,10 @@ class HostBlocks:
         self._unsure[block] = None
 
     def touch(self, names: Iterable[Hashable]) -> None:
-        """They count as added now. Far below the bound the order is not worth the time."""
+        """Marks the named blocks as most recently added.
+
+        To save time, this is skipped while the table is at most half full.
+        """
         for name in names if 2 * len(self._blocks) > self._blocks_max else ():
             if name in self._blocks:
                 self._blocks[name] = self._blocks.pop(name)
@@ -85,12 +101,12 @@ class HostBlocks:
         self._set_tier(block, ABSENT)
 
     def forget_all(self) -> None:
-        """None of them can be loaded any more."""
+        """Stops tracking all blocks and marks them absent, for when none can be loaded any more."""
         for block in list(self._blocks.values()):
             self._forget(block)
 
     def tell_again(self) -> None:
-        """Whoever listens has forgotten everything."""
+        """Queues all stored blocks to be reported again, after the listener has lost its state."""
         self._untold.clear()
         for block in self._blocks.values():
             block.told = ABSENT
@@ -104,12 +120,13 @@ class HostBlocks:
             self._untold[block.name] = block
 
     def poll(self) -> None:
-        """Brings the tiers up to date. While the node does not answer, all blocks are absent.
+        """Refreshes the blocks' tiers. While the node is unreachable, all blocks count as absent.
 
-        Raises InvalidArgument if the node is too old, and NodeRefused.
+        Raises InvalidArgument if the node's release is too old, and NodeRefused.
         """
         try:
-            for _ in range(2):  # The first answer names what the second is asked about.
+            # The first query lists the changed keys, and the second fetches their tiers.
+            for _ in range(2):
                 self._ask()
                 if not self._unsure:
                     break
@@ -130,7 +147,8 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        if not self._answers:  # Their keys are not gathered for a node that is still away.
+        # After an outage, a cheap empty query checks the node before all keys are gathered.
+        if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)
         keys = np.frombuffer(b"".join(block.keys for block in blocks), np.uint8)
@@ -160,7 +178,7 @@ class HostBlocks:
                 self._unsure[block] = None
 
     def take_changes(self) -> list[tuple[Block, int]]:
-        """The blocks whose tier is not the one that was told, each with that one."""
+        """Returns (block, previously reported tier) for each tier change since the last call."""
         changes = [(block, block.told) for block in self._untold.values()]
         for block, _ in changes:
             block.told = block.tier

@@ -1,9 +1,12 @@
-"""kvstore as an L2 adapter of LMCache's server, of the type `native_plugin` (docs/lmcache.md).
+"""Makes kvstore an L2 adapter (type `native_plugin`) of LMCache's server (docs/lmcache.md).
 
-    submit_batch_*() → a thread calls the store → event_fd() is readable → drain_completions()
+1. LMCache calls `submit_batch_*()`, and a background thread calls the store.
+2. When the task ends, `event_fd()` becomes readable.
+3. LMCache collects the result with `drain_completions()`.
 
-LMCache needs only these methods, so nothing of it is imported. Every submit gets a completion, and
-a store that is away misses. Threads: any; LMCache keeps a task's buffers until its completion.
+Every submitted task gets a completion, and an unreachable store results in misses. Any thread may
+call the adapter. LMCache keeps a task's buffers alive until its completion. This module does not
+need to import LMCache.
 """
 
 from __future__ import annotations
@@ -23,10 +26,11 @@ from kvstore.errors import NodeRefused, NodeUnavailable
 from kvstore.integrations.connection import Warnings
 from kvstore.integrations.options import AdapterOptions
 
-Completion: TypeAlias = tuple[int, bool, str, list[bool]]  # id, success, error, a flag for each key
+# A completion holds the task id, its success, an error message, and one flag per key.
+Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# LMCache's lock on a buffer lapses after 300 s by default, and then the buffer may be reused.
+# Queued tasks must expire before LMCache may reuse their buffers, by default after 300 s.
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -34,11 +38,14 @@ _NOT_IN_KEYS: Final = (
     'and the store outlives the server. Name the weights in "weights". With adapters, give each '
     'version its own cache_salt, and set "require_salt": true'
 )
-_SEPARATORS_WITH_SALT: Final = 4  # LMCache writes model@rank@group@hash, and then @salt.
+_SEPARATORS_WITH_SALT: Final = 4  # LMCache formats a salted key as model@rank@group@hash@salt.
 
 
 class KvstoreL2Connector:
-    """`params`: the adapter's `adapter_params`. Raises InvalidArgument and NodeRefused."""
+    """The L2 adapter that LMCache constructs, with its `adapter_params` as keyword arguments.
+
+    The constructor raises InvalidArgument or NodeRefused.
+    """
 
     def __init__(self, **params: Any) -> None:
         options = AdapterOptions(params, "adapter_params", OWN_OPTIONS)
@@ -48,17 +55,19 @@ class KvstoreL2Connector:
         )
         self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
-        self._store._native.evict_by_lru()  # A save does not name the chunks before its own.
+        # The adaptive eviction policy needs each chunk's prefix, which LMCache's saves omit.
+        self._store._native.evict_by_lru()
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
         if not self._require_salt:
             self._warnings.say("keys", _NOT_IN_KEYS)
-        # Apart, so that a request's lookup and load never wait behind saves.
+        # Separate thread pools keep lookups and loads from waiting behind saves.
         self._lookups = ThreadPoolExecutor(1, "kvstore-lookup")
         self._loads = ThreadPoolExecutor(4, "kvstore-load")
-        self._saves = ThreadPoolExecutor(1, "kvstore-save")  # Deletions keep their order with them.
+        # Deletions run on the save thread too, so that they stay in order with saves.
+        self._saves = ThreadPoolExecutor(1, "kvstore-save")
         self._ids = itertools.count(1)
-        self._lock = threading.Lock()  # guards the next two
+        self._lock = threading.Lock()  # The lock guards `_completions` and `_event_fd`.
         self._completions: list[Completion] = []
         self._event_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
@@ -67,7 +76,7 @@ class KvstoreL2Connector:
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
-            # LMCache names a prompt's chunks in order, so as a chain they are evicted tail first.
+            # LMCache lists a prompt's chunks in order, so the store evicts the last ones first.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))
@@ -77,7 +86,8 @@ class KvstoreL2Connector:
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
-            self._store._count_lookup(keys, held, chain=False)  # It may be of several requests.
+            # A batch may mix several requests, so it is not counted as a single prefix.
+            self._store._count_lookup(keys, held, chain=False)
             return held
 
         return self._submit(self._lookups, look_up, keys)
@@ -86,7 +96,7 @@ class KvstoreL2Connector:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
-            # A shorter chunk is of another shape, and would leave the rest of its buffer stale.
+            # A chunk shorter than its buffer has the wrong shape and would leave stale bytes.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
@@ -104,12 +114,13 @@ class KvstoreL2Connector:
         with self._lock:
             completions, self._completions = self._completions, []
             if completions and self._event_fd >= 0:
-                with contextlib.suppress(BlockingIOError):  # the caller has read it
+                # LMCache may have read the eventfd already.
+                with contextlib.suppress(BlockingIOError):
                     os.eventfd_read(self._event_fd)
         return completions
 
     def close(self) -> None:
-        """No buffer is touched once this returns. Tasks that have not begun are dropped."""
+        """Drops queued tasks and waits for running ones, after which no buffer is accessed."""
         for threads in (self._lookups, self._loads, self._saves):
             threads.shutdown(cancel_futures=True)
         self._store.close()
@@ -126,7 +137,10 @@ class KvstoreL2Connector:
     def _call_for_allowed(
         self, call: Callable[..., list[bool]], keys: Sequence[str], *buffers: Sequence[memoryview]
     ) -> list[bool]:
-        """LMCache puts the chunks of several requests into one batch, so each key is judged."""
+        """Runs `call` on the keys that satisfy "require_salt", and returns False for the others.
+
+        Each key is checked separately because LMCache batches the chunks of several requests.
+        """
         allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
         if all(allowed):
             return call(keys, *buffers)
@@ -155,7 +169,8 @@ class KvstoreL2Connector:
                     why = f"{flags.count(False)} of {len(keys)} chunks were not saved"
             except (NodeUnavailable, NodeRefused) as error:
                 self._warnings.away(why := repr(error))
-            except Exception as error:  # Without a completion, its request would wait for ever.
+            # Every error must produce a completion, or the request would wait forever.
+            except Exception as error:
                 self._warnings.say(type(error).__name__, why := repr(error))
             with self._lock:
                 self._completions.append((task, not why, why, flags))

@@ -1,7 +1,7 @@
-"""The one parser of the options that an engine's configuration has for its adapter.
+"""Parses the adapter options in an engine's configuration, for all adapters.
 
-Engines hand them over as JSON or YAML, so any type may stand anywhere. Every error is an
-InvalidArgument that names the option and what to do.
+The options come from JSON or YAML, so any value may have the wrong type. Every error is an
+InvalidArgument that names the option and says how to fix it.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ CONNECTION_NAMES: Final = (
 
 
 class AdapterOptions:
-    """`given` is what the engine calls `where`. `own` names the adapter's options beyond those of
-    the connection."""
+    """Gives type-checked access to the options in `given`.
+
+    `where` names their place in the engine's configuration, for error messages. `own` lists the
+    options that the adapter accepts in addition to the connection options.
+    """
 
     def __init__(self, given: Mapping[str, Any], where: str, own: Collection[str] = ()) -> None:
         known = (*CONNECTION_NAMES, *own)
@@ -60,7 +63,7 @@ class AdapterOptions:
         return value
 
     def _number(self, name: str, default: float) -> float:
-        """Templates and environment variables write numbers as text, so that is taken too."""
+        """Reads a number, also from a string, which templates and environment variables produce."""
         if not isinstance(value := self.given.get(name, default), bool):
             with contextlib.suppress(TypeError, ValueError, OverflowError):
                 return float(value)
@@ -76,7 +79,7 @@ class AdapterOptions:
         return parse_seconds(self._number(name, default), name, zero=zero)
 
     def address(self) -> str:
-        """Empty if neither the options nor the environment name a store."""
+        """Returns the store's address from the options or KVSTORE_ADDRESS, or "" without one."""
         address = self.text("address") or os.environ.get("KVSTORE_ADDRESS", "").strip()
         if not address and "address" in self.given:
             raise self._refusal("address", "give HOST:PORT, or leave it out")
@@ -85,8 +88,10 @@ class AdapterOptions:
     def connection(
         self, *, match_timeout_s: float = MATCH_TIMEOUT_S, private_node: bool = False
     ) -> Connection:
-        """With `private_node` the adapter starts a node itself, which has no address yet and takes
-        no token."""
+        """Returns the connection settings.
+
+        With `private_node`, the adapter starts its own node, so no address or token is needed.
+        """
         address, token = self.address(), None
         if not private_node:
             if not address:

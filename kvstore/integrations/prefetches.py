@@ -1,5 +1,6 @@
-"""Tells the store which blocks an engine's waiting requests will load, so that it promotes them
-from SSD meanwhile. The nodes bound the DRAM that this takes (`Store.prefetch` with `wait=False`).
+"""Asks the store to promote blocks from SSD to DRAM while their requests wait in the engine.
+
+The nodes limit the DRAM that prefetches may use (see `Store.prefetch` with `wait=False`).
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ import kvstore
 from kvstore import _core
 from kvstore.integrations.connection import Throttle
 
-_UNSENT_MAX: Final = 256  # requests; while the store is away, further ones get no prefetch
+# Once this many prefetches are queued, as during an outage, further ones are dropped.
+_UNSENT_MAX: Final = 256
 
 
 class Prefetches:
-    """Sends on a thread of its own, since an engine's scheduler must not wait for the network."""
+    """Sends prefetches from a background thread, so that the engine's scheduler never blocks."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log, self._warnings = log, Throttle()
@@ -28,12 +30,12 @@ class Prefetches:
         self._room = threading.Semaphore(_UNSENT_MAX)
 
     def add(self, store: kvstore.Store, keys: npt.NDArray[np.uint8]) -> None:
-        """`keys` are rows of 32 bytes, as the nodes know them, in the order of their loads."""
+        """Queues a prefetch. `keys` has one 32-byte block key per row, in load order."""
         if len(keys) and self._room.acquire(blocking=False):
             self._sender.submit(self._send, store, keys)
 
     def close(self) -> None:
-        """Drops what has not been sent."""
+        """Stops the sender thread and drops the prefetches that are still queued."""
         self._sender.shutdown(wait=False, cancel_futures=True)
 
     def _send(self, store: kvstore.Store, keys: npt.NDArray[np.uint8]) -> None:

@@ -1,8 +1,10 @@
-"""A node that belongs to one engine: it serves the engine's ranks and ends with it.
+"""Runs a private node, which is a store process that serves one engine and exits with it.
 
-The node listens only on a unix socket and stops when its standard input closes, so it also ends
-when the engine is killed. It is no child of the engine: vLLM kills all its children when it stops,
-and the node must first write its pool to the SSD tier. Its memory is taken as blocks need it.
+The node listens only on a Unix socket, and allocates memory as blocks arrive. It stops when its
+standard input closes, so it also exits if the engine is killed.
+
+The node is not a child process of the engine, because vLLM kills its children on shutdown and the
+node first needs time to write its pool to the SSD tier.
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ from kvstore.config import StoreOptions
 from kvstore.errors import NodeUnavailable
 from kvstore.finalize import Finalizer
 
-_START_S: Final = 120.0  # a large SSD tier is read first
-_SAVE_S: Final = 20.0  # for writing the pool to the SSD tier
+_START_S: Final = 120.0  # Startup can take this long because a large SSD tier is read first.
+_SAVE_S: Final = 20.0  # At shutdown, the node has this long to write its pool to the SSD tier.
 _DETACH: Final = """
 import os, runpy
 if child := os.fork():
@@ -55,39 +57,39 @@ class PrivateNode:
 
     @property
     def ended(self) -> bool:
-        """Whether its process is gone."""
+        """Returns whether the node's process has exited."""
         return _has_ended(self._run.output, 0)
 
     def restart(self) -> None:
-        """Starts an ended node again at the same address, and does not wait for it."""
+        """Restarts an exited node at the same address, without waiting until it listens."""
         ended, self._run = self._run, _Run([*self._flags, f"--socket={self.address}"])
         ended.stop()
 
     def placement(self) -> str:
-        """Which pages and NUMA nodes its pool has taken."""
+        """Returns a description of the page type and the NUMA nodes that the node's pool uses."""
         lines = [line for line in self._run.read_log(again=True) if '"listening"' in line]
         return (
             "pages: {pages}, NUMA: {numa}".format(**json.loads(lines[0])) if lines else "starting"
         )
 
     def warnings(self) -> list[str]:
-        """What it has logged since the last call, but for plain information."""
+        """Returns the node's log lines since the last call, except those at the info level."""
         return [line for line in self._run.read_log() if _matters(line)]
 
     def close(self) -> None:
-        """Stops it, and waits until it has written its pool."""
+        """Stops the node, and waits until it has written its pool to the SSD tier, if any."""
         self._run.stop()
 
 
 class _Run:
-    """One process of the node. It is stopped when this object goes, or the interpreter."""
+    """Owns one node process, and stops it on garbage collection or at interpreter exit."""
 
     def __init__(self, flags: list[str]) -> None:
         # Variables such as KVSTORE_MASTER are meant for other nodes of this host.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KVSTORE_")}
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
         with contextlib.ExitStack() as stack:
-            # The log is a file: writing to a killed engine's pipe would cut the node's stop short.
+            # The log goes to a file, since writing to a dead engine's pipe would abort shutdown.
             self._log, self._log_read = stack.enter_context(tempfile.TemporaryFile()), 0
             starter = subprocess.Popen(
                 [sys.executable, "-c", _DETACH, "node", *flags],
@@ -97,7 +99,8 @@ class _Run:
                 stderr=self._log,
                 env=environment,
                 cwd="/",
-                start_new_session=True,  # Ctrl-C reaches the engine, whose last saves need the node
+                # Ctrl-C must not stop the node, because the engine's last saves still need it.
+                start_new_session=True,
             )
             self._out = stack.enter_context(starter).stdout
             assert self._out is not None
@@ -113,13 +116,16 @@ class _Run:
             )
 
     def read_line(self) -> str:
-        """The next line of its output; empty if it has ended or is silent."""
+        """Returns the next line of the node's output, or "" after its exit or a timeout."""
         assert self._out is not None
         ready = _poll(self.output, select.POLLIN, _START_S)
         return os.fsdecode(self._out.readline().strip()) if ready else ""
 
     def read_log(self, *, again: bool = False) -> list[str]:
-        """The lines since the last call; or `again`, all of them, which consumes none."""
+        """Returns the node's log lines since the last call.
+
+        With `again`, it reads from the start of the log and leaves the read position unchanged.
+        """
         text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]
         self._log_read += 0 if again else len(text)
@@ -127,7 +133,11 @@ class _Run:
 
 
 def _has_ended(output: int, timeout_s: float) -> bool:
-    """Only the node holds its output open. A pidfd would tell too, but some sandboxes have none."""
+    """Waits up to `timeout_s` for the node to exit, and returns whether it did.
+
+    Only the node holds the output pipe open, so a hangup means that it exited. A pidfd would work
+    too, but some sandboxes do not support pidfds.
+    """
     return _poll(output, select.POLLHUP, timeout_s)
 
 
@@ -140,16 +150,20 @@ def _poll(descriptor: int, event: int, timeout_s: float) -> bool:
 def _matters(line: str) -> bool:
     try:
         return bool(json.loads(line)["level"] != "info")
-    except (ValueError, KeyError, TypeError):  # an error before the log began
+    # A line that is not JSON is an error from before the node set up its logging.
+    except (ValueError, KeyError, TypeError):
         return bool(line.strip())
 
 
 def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> None:
-    if os.getpid() != owner:  # a forked child leaves its parent's node alone
+    if os.getpid() != owner:  # A forked child must not stop its parent's node.
         return
-    with files, contextlib.suppress(ProcessLookupError):  # it has ended by itself
-        if _has_ended(output, 0):  # Its pid may be another process's by now.
+    # The node may exit on its own just before it is signalled.
+    with files, contextlib.suppress(ProcessLookupError):
+        # An exited node must not be signalled, because its pid may have been reused.
+        if _has_ended(output, 0):
             return
-        os.kill(pid, signal.SIGTERM)  # A forked child may hold the node's input open.
+        # Closing the node's stdin is not enough, since a forked child may keep the pipe open.
+        os.kill(pid, signal.SIGTERM)
         if not _has_ended(output, 2 * _SAVE_S):
             os.kill(pid, signal.SIGKILL)

@@ -1,11 +1,12 @@
-"""Which releases of an engine an adapter accepts, and what keeps their blocks apart.
+"""Decides which engine releases an adapter accepts, and which engines may share blocks.
 
-1. A release below the tested ones is refused, and so is one that lacks a name that guards the KV.
-2. Each minor release has a namespace of its own, since a layout or a default can change unseen.
-3. A setting that is not known to leave the KV alone enters the namespace, unless it is the default.
-   The environment variables that the engine declares are settings too.
+1. A release is refused if it is older than the tested ones, or lacks an API that the adapter needs
+   to prevent wrong KV.
+2. Each minor release gets its own namespace, since layouts and defaults can change silently.
+3. A non-default setting is hashed into the namespace unless it is known not to affect the KV. The
+   environment variables that the engine declares count as settings.
 
-Pure values. No engine is imported.
+This module does no I/O and imports no engine.
 """
 
 from __future__ import annotations
@@ -23,16 +24,19 @@ Minor: TypeAlias = tuple[int, int]
 
 
 def minor_of(version: str) -> Minor:
-    """(0, 36) of "0.36.1+cpu". A version without numbers counts as older than all."""
+    """Parses "0.36.1+cpu" into (0, 36). An unparsable version becomes (0, 0)."""
     numbers = re.match(r"(\d+)\.(\d+)", version)
     return (int(numbers[1]), int(numbers[2])) if numbers else (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Releases:
-    """The minor releases of `engine` that `adapter` is tested with. Those up to `shared_until`
-    keep the namespace that they had in kvstore 0.3.0. Those up to `literal_until` keep the keys
-    of 0.4.0, which cover files that are not loaded, and a dtype as it is spelt."""
+    """The range of minor releases of `engine` that `adapter` is tested with.
+
+    Releases up to `shared_until` keep their namespace from kvstore 0.3.0. Releases up to
+    `literal_until` keep the keys of kvstore 0.4.0, which also depend on unused weight files and on
+    how a dtype is spelled.
+    """
 
     adapter: str
     engine: str
@@ -43,40 +47,43 @@ class Releases:
 
     @property
     def tested(self) -> str:
-        """As in "0.31 to 0.36"."""
+        """Returns the tested range as text, such as "0.31 to 0.36"."""
         return "{}.{} to {}.{}".format(*self.oldest, *self.newest)
 
     def refusal(self, version: str, why: str) -> InvalidArgument:
-        """One sentence with the version, the tested range and what to do."""
+        """Returns the error that refuses an engine version and says which versions to install."""
         return InvalidArgument(
             f"{self.adapter} cannot run on {self.engine} {version}, which {why}; install "
             f"{self.engine} {self.tested}, or a kvstore that is tested with yours"
         )
 
     def check(self, version: str) -> None:
-        """Raises InvalidArgument if that version is too old."""
+        """Raises InvalidArgument if the engine version is older than the tested range."""
         if minor_of(version) < self.oldest:
             raise self.refusal(version, "is too old")
 
     def warning(self, version: str) -> str:
-        """What to tell the user of a version that is accepted but not tested; else empty."""
+        """Returns a warning if the version is accepted but untested, and "" otherwise."""
         tested = minor_of(version) <= self.newest and ".dev" not in version
         return "" if tested else self.untested(version)
 
     def untested(self, version: str) -> str:
-        """The words of that warning."""
+        """Returns the text of the warning about an untested engine version."""
         return (
             f"{self.adapter} is tested with the releases {self.tested} of {self.engine}, not with "
             f"{version}; its blocks get a namespace of their own"
         )
 
     def is_literal(self, version: str) -> bool:
-        """Whether its keys differ between engines that differ only in such forms."""
+        """Returns whether this version's keys depend on unused weight files and dtype spelling."""
         return minor_of(version) <= self.literal_until
 
     def namespace_facts(self, version: str) -> list[str]:
-        """What a namespace must cover of this version. A development build is numbered after the
-        last release, but may be nearly the next one."""
+        """Returns the version strings to hash into the namespace.
+
+        A development build uses its full version, because it is numbered after the last release but
+        may be closer to the next one.
+        """
         if ".dev" in version:
             return [f"{self.engine} {version}"]
         minor = minor_of(version)
@@ -90,14 +97,17 @@ VLLM_TIER: Final = dataclasses.replace(VLLM, adapter="KvstoreTier", oldest=(0, 3
 
 
 def variable_names(prefix: str, text: str) -> frozenset[str]:
-    """The words of `text`, each with the prefix. A word that begins with "=" takes none."""
+    """Splits `text` into environment variable names, and prepends `prefix` to each.
+
+    A word that is written as "=NAME" becomes NAME, without the prefix.
+    """
     return frozenset(word[1:] if word[0] == "=" else prefix + word for word in text.split())
 
 
 def unknown_settings(
     values: Mapping[str, object], defaults: Mapping[str, object], known: Container[str]
 ) -> list[str]:
-    """`name=value` of each setting that is not `known`, and has no default or another value."""
+    """Returns `name=value` for each setting that is neither in `known` nor at its default."""
     texts = {name: _text(value) for name, value in values.items() if name not in known}
     return [
         f"{name}={text}"
@@ -107,7 +117,10 @@ def unknown_settings(
 
 
 def _text(value: Any) -> str:
-    """Equal for equal values in all processes, unless a `repr` has an address: that separates."""
+    """Formats a value so that equal values give the same text in every process.
+
+    A `repr` that contains a memory address differs between processes, which only prevents sharing.
+    """
     if isinstance(value, enum.Enum):
         return _text(value.value)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):

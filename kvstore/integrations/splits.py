@@ -1,15 +1,15 @@
-"""One model under several splits into pipeline stages: their groups, and one match over them all.
+"""Lets an engine load KV from engines that split the model into other pipeline stages.
 
-Each stage stores groups of its own, so each split is a namespace. A *family* is the layers with one
-page table and one form of KV, whichever stages hold them, and is the same under every split:
+Each stage stores its own KV groups, so each split has its own namespace. A *family* is the set of
+layers that share a page table and a KV format. Families are the same under every split:
 
     family          layers 0 1 2 3 4 5
     one stage              [ group 0 ]
     two stages             [ 0 ] [ 1 ]
 
-A family's block is held if one split has all its groups of that block, so a chain may alternate
-between splits. Another split's groups follow from the engine's own groups and the layers' names.
-Nothing that a request says takes part. One thread.
+A family's block is available if one split has stored it for all of the family's groups, so
+consecutive blocks may come from different splits. The groups of another split are derived from the
+engine's own groups and layer names, never from a request. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -28,14 +28,18 @@ from kvstore import KVGroup, Span
 from kvstore.errors import InvalidArgument
 from kvstore.paged.groups import GroupKeys
 
-SPLITS_MAX: Final = 4  # Each costs every process a connection, and every request a match.
+# Each pipeline split costs one connection per process and one prefix match per request.
+SPLITS_MAX: Final = 4
 _OPTION: Final = '"pipeline_splits"'
 
 
 @dataclass(frozen=True, slots=True)
 class HeldGroup:
-    """A group of the store that a stage holds, the number of the engine's page table for it, and
-    the names of its layers in the order of a block's bytes."""
+    """A KV group that one pipeline stage holds.
+
+    `table` is the index of the engine's page table for the group. `layers` lists the layer names in
+    the order in which a block stores them.
+    """
 
     table: int
     group: KVGroup
@@ -43,13 +47,16 @@ class HeldGroup:
 
     @property
     def family(self) -> tuple[int, KVGroup]:
-        """The table, and the form of one layer."""
+        """Returns the page table and per-layer KV format, which are equal under every split."""
         return self.table, _resized(self.group, len(self.layers), 1, "")
 
 
 @dataclass(frozen=True, slots=True)
 class SplitLoad:
-    """What a hit takes from one other split, which is named by its place among them."""
+    """The part of a hit that is loaded from another pipeline split.
+
+    `split` is an index into the list of other splits.
+    """
 
     split: int
     keys: kvstore.Keys
@@ -57,7 +64,7 @@ class SplitLoad:
 
 
 def group_name(layers: Sequence[str]) -> str:
-    """It enters the namespace, so blocks of other layers, or in another order, never match."""
+    """Hashes the layer names, so that other layers or another order give another namespace."""
     return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
 
 
@@ -66,11 +73,14 @@ def _resized(group: KVGroup, layers: int, wanted: int, name: str) -> KVGroup:
     return replace(group, layers=group.layers and wanted, block_bytes=block_bytes, name=name)
 
 
-# ---- the groups of another split -----------------------------------------------------------------
+# ---- deriving the KV groups of another pipeline split --------------------------------------------
 
 
 def read_splits(given: object, num_layers: int) -> list[tuple[int, ...]]:
-    """The layers in each stage of each split that the option names. Raises InvalidArgument."""
+    """Parses "pipeline_splits" into the layer count per stage of each split.
+
+    Raises InvalidArgument.
+    """
     if not isinstance(given, list) or len(given) > SPLITS_MAX:
         raise InvalidArgument(
             f"{_OPTION} is {given!r}; pass a list of at most {SPLITS_MAX} splits, such as [1, 2]"
@@ -94,14 +104,17 @@ def read_splits(given: object, num_layers: int) -> list[tuple[int, ...]]:
 
 
 def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
-    """As in vLLM, layers that are left over go to the stages just before the last."""
+    """Divides layers evenly. As in vLLM, the remainder goes to the stages just before the last."""
     each, left = divmod(num_layers, stages)
     return (each,) * (stages - 1 - left) + (each + 1,) * left + (each,)
 
 
 def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[HeldGroup]:
-    """The groups of an engine with so many layers in each stage, from those of all our stages.
-    Raises InvalidArgument if the layers' names do not say which stage has them."""
+    """Returns the KV groups of an engine that has `split[i]` layers in pipeline stage i.
+
+    `own` holds the groups of all of this engine's stages. Raises InvalidArgument if a layer's name
+    does not reveal its stage.
+    """
     families: dict[tuple[int, KVGroup], list[str]] = {}
     for held in sorted(own, key=lambda held: held.table):
         families.setdefault(held.family, []).extend(held.layers)
@@ -117,7 +130,11 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 
 
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
-    """They must rise: the namespace of a single full group does not cover its layers' order."""
+    """Parses each layer's index from its name.
+
+    The indices must be ascending, because the namespace of a single full-attention group does not
+    cover the layer order.
+    """
     numbers = [-1]
     for name in names:
         number = next((int(word) for word in name.split(".") if word.isdecimal()), -1)
@@ -131,7 +148,10 @@ def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
 
 
 def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
-    """What `register_groups` takes for another split, from a worker's memory by layer name."""
+    """Returns the argument of `register_groups` for the groups of another pipeline split.
+
+    `views` maps layer names to this worker's KV memory.
+    """
     return {
         number: [views.get(name) for name in held.layers]
         for number, held in enumerate(groups)
@@ -139,11 +159,11 @@ def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dic
     }
 
 
-# ---- one match over all splits -------------------------------------------------------------------
+# ---- matching a prompt across all pipeline splits ------------------------------------------------
 
 
 class Splits:
-    """A scheduler's stores: its own split's first, and then the others, each with its groups."""
+    """Holds the scheduler's store for each pipeline split, starting with the engine's own."""
 
     def __init__(
         self, stores: Sequence[kvstore.Store], groups: Sequence[Sequence[HeldGroup]]
@@ -156,8 +176,11 @@ class Splits:
     def match_async(
         self, keys: Sequence[kvstore.Keys], *, again: bool = False
     ) -> PendingSplitMatch:
-        """`keys` has the prompt's chain in each store. Unless it is matched `again`, the request
-        counts once, in the own split's namespace, with the hit that all splits give together."""
+        """Starts matching a prompt in all splits. `keys` holds its block keys for each store.
+
+        Unless `again` is set, the combined hit is counted once in the hit statistics of the
+        engine's own namespace.
+        """
         pending = [
             store.match_groups_async(chain, again=True, gaps=True)
             for store, chain in zip(self.stores, keys, strict=True)
@@ -167,19 +190,19 @@ class Splits:
 
 @dataclass(slots=True)
 class PendingSplitMatch:
-    """As `PendingMatch`, over all splits."""
+    """A prefix match across all pipeline splits, with the same interface as `PendingMatch`."""
 
     splits: Splits
     keys: Sequence[kvstore.Keys]
     pending: Sequence[kvstore.PendingMatch]
-    counts: bool  # The request is still to be counted.
+    counts: bool  # If true, the request has yet to be counted in the hit statistics.
 
     def done(self) -> bool:
-        """Whether `wait` would return at once."""
+        """Returns whether `wait` would return immediately."""
         return all(each.done() for each in self.pending)
 
     def wait(self) -> SplitMatch:
-        """Raises as `PendingMatch.wait`."""
+        """Returns the combined match of all splits. Raises what `PendingMatch.wait` raises."""
         match = SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
         if self.counts:
             self.counts = False
@@ -188,8 +211,11 @@ class PendingSplitMatch:
 
 
 class SplitMatch(kvstore.GroupMatch):
-    """`longest` counts the blocks of all splits. `spans` names those that come from the engine's
-    own split, which is preferred, and `other_loads` the rest."""
+    """The combined result of matching a prompt in all pipeline splits.
+
+    `longest` considers the blocks of every split. `spans` returns the blocks to load from the
+    engine's own split, which is preferred, and `other_loads` returns the rest.
+    """
 
     def __init__(
         self, splits: Splits, keys: Sequence[kvstore.Keys], matches: Sequence[kvstore.GroupMatch]
@@ -204,7 +230,7 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """For each block, the first split that has all its layers, or -1."""
+        """Returns for each block the first split that stores all of the family's layers, or -1."""
         held = np.array(
             [
                 np.all([match.writers(group) for group in self._groups_of(split, family)], axis=0)
@@ -216,13 +242,16 @@ class SplitMatch(kvstore.GroupMatch):
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """As `GroupMatch.spans`, without the blocks that other splits serve."""
+        """Works like `GroupMatch.spans`, but omits the blocks that come from other splits."""
         return list(self._spans_from(0, super().spans(tokens, tables, computed=computed)))
 
     def other_loads(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[SplitLoad]:
-        """The rest of that hit. `tables` are by the engine's own groups here too."""
+        """Returns the parts of a hit that must be loaded from other pipeline splits.
+
+        As in `spans`, `tables` has one page table for each of the engine's own groups.
+        """
         needed = super().spans(tokens, tables, computed=computed)
         return [
             SplitLoad(split - 1, self._chains[split], spans)
@@ -231,7 +260,11 @@ class SplitMatch(kvstore.GroupMatch):
         ]
 
     def _spans_from(self, split: int, needed: Sequence[Span]) -> Iterator[Span]:
-        """All groups of a family need the same blocks, in the same pages."""
+        """Yields the parts of the `needed` spans that are loaded from `split`.
+
+        One span per layer family is enough, since its groups all need the same blocks in the same
+        pages.
+        """
         for family, span in {self._families[0][span.group]: span for span in needed}.items():
             served = self._sources[family][span.first : span.end] == split
             edges = np.flatnonzero(np.diff(served, prepend=False, append=False))

@@ -1,10 +1,10 @@
-"""A prefix cache for `generate` of Hugging Face's transformers (docs/transformers.md).
+"""A prefix cache for `generate` in Hugging Face transformers (docs/transformers.md).
 
     with PrefixCache(model) as cache:
         output = cache.generate(**inputs, max_new_tokens=20)
 
-`generate` matches the prompt, loads what is cached, lets the model compute the rest, and stores the
-new blocks. A store that is away misses. Threads: one at a time.
+`generate` loads the cached prefix of the prompt, lets the model compute the rest, and stores the
+new blocks. An unreachable store results in a miss. Only one thread may use a cache at a time.
 """
 
 from __future__ import annotations
@@ -33,23 +33,26 @@ from kvstore.integrations.connection import (
 from kvstore.integrations.weights import model_name
 
 _log = logging.getLogger("kvstore.transformers")
-_SAMPLES: Final = 256  # numbers of each weight tensor in the fingerprint
+_SAMPLES: Final = 256  # The fingerprint samples about this many values of each weight tensor.
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
-_ROUNDING: Final = 0.05  # Two runs of one GPU kernel differ by less than this share.
+_ROUNDING: Final = 0.05  # Two runs of the same GPU kernel differ by less than this fraction.
 _KEEP_POSITIONS: Final = ("glm_image",)
-_TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")  # All are 0 in plain text.
+# For plain text, these inputs contain only zeros.
+_TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
-_OWN_CACHE: Final = (  # With these `generate` keeps its KV in another way, or changes the prompt.
+# These arguments make `generate` manage its KV differently, or modify the prompt.
+_OWN_CACHE: Final = (
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
-    *("output_attentions", "output_hidden_states"),  # These would lack the cached tokens.
+    # The returned attentions and hidden states would be missing the cached tokens.
+    *("output_attentions", "output_hidden_states"),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Reuse:
-    """Tokens of one call: of its prompt, those loaded from the store, and those newly stored."""
+    """Counts the prompt tokens, loaded tokens and newly stored tokens of one `generate` call."""
 
     prompt_tokens: int = 0
     cached_tokens: int = 0
@@ -57,11 +60,11 @@ class Reuse:
 
 
 class PrefixCache:
-    """Caches the KV of a decoder-only `model`, in this process or at the node or master `address`.
+    """Caches the KV of a decoder-only `model`, in this process or in the store at `address`.
 
-    `options` are those of `kvstore.open`, or with an address those of `kvstore.connect`.
-    `last` is the `Reuse` of the latest call. Raises InvalidArgument for a model whose KV cannot be
-    reused, and what `open` and `connect` raise.
+    `options` are passed to `kvstore.open`, or to `kvstore.connect` if there is an address. `last`
+    holds the token counts of the latest call. Raises InvalidArgument if the model's KV cannot be
+    reused, and any error from `open` or `connect`.
     """
 
     def __init__(
@@ -77,7 +80,8 @@ class PrefixCache:
         self._tensors = _probe(model)
         self._place = _place_of(model)
         shapes = [(each.shape[1], each.shape[3], str(each.dtype)) for each in self._tensors]
-        self._token_bytes = [each.nbytes for each in self._tensors]  # of each layer's K, and V
+        # The list holds the bytes per token of each layer's K and V, alternating.
+        self._token_bytes = [each.nbytes for each in self._tensors]
         spec = kvstore.BlockSpec(
             model_name(model.name_or_path) or type(model).__name__,
             layout=f"transformers {hashlib.sha256(repr(shapes).encode()).hexdigest()[:16]}",
@@ -98,11 +102,13 @@ class PrefixCache:
         self.last = Reuse()
 
     def generate(self, input_ids: Any = None, *, salt: bytes = b"", **arguments: Any) -> Any:
-        """`model.generate` for one prompt, with the same arguments and the same result. Prompts
-        with different `salt` share nothing. Raises InvalidArgument.
+        """Runs `model.generate` on one prompt, with the same arguments and the same result.
+
+        Prompts with a different `salt` share no KV. Raises InvalidArgument.
         """
         if input_ids is None:
-            input_ids = arguments.pop("inputs", None)  # `generate` takes both names.
+            # `model.generate` accepts the prompt as either `input_ids` or `inputs`.
+            input_ids = arguments.pop("inputs", None)
         if not isinstance(salt, bytes):
             raise InvalidArgument(f"salt is {type(salt).__name__}; pass bytes")
         _check_call(self._model, input_ids, arguments)
@@ -112,12 +118,15 @@ class PrefixCache:
             )
         # The weights may have been trained or replaced since the last call.
         salt = hashlib.sha256(_fingerprint(self._model) + salt).digest()
-        if arguments.get("token_type_ids") is not None:  # GPT-2 adds an embedding for them.
+        # Token types change the KV, because GPT-2 adds an embedding for them.
+        if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        if _forget_offsets(self._model):  # Version 0.2.0 may have stored KV of wrong positions.
+        # This salt avoids KV that kvstore 0.2.0 may have stored with wrong positions.
+        if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
-        keys = self.store.keys(prompt[:-1], salt=salt)  # The last token must be computed.
+        # The last token is never loaded, because the model must compute its logits.
+        keys = self.store.keys(prompt[:-1], salt=salt)
         past, answered = self._load(keys)
         cached = past.get_seq_length()
         output = self._model.generate(input_ids, past_key_values=past, **arguments)
@@ -127,7 +136,7 @@ class PrefixCache:
         return output
 
     def close(self) -> None:
-        """Closes the store; one in this process forgets its blocks."""
+        """Closes the store. An in-process store loses its blocks."""
         self.store.close()
 
     def __enter__(self) -> PrefixCache:  # noqa: PYI034 - Self needs Python 3.11
@@ -137,8 +146,10 @@ class PrefixCache:
         self.close()
 
     def _staging(self, num_blocks: int) -> tuple[Any, list[Any]]:
-        """Blocks in host memory, and a view of them for each layer's K and V, with the axes head,
-        block, token, element."""
+        """Allocates a host staging buffer, and returns it with a view for each layer's K and V.
+
+        Each view has the axes (head, block, token, element).
+        """
         tokens = self.store.spec.block_tokens
         blocks = torch.empty((num_blocks, sum(self._token_bytes) * tokens), dtype=torch.uint8)
         parts = blocks.split([size * tokens for size in self._token_bytes], dim=1)
@@ -148,8 +159,9 @@ class PrefixCache:
         ]
 
     def _load(self, keys: kvstore.Keys) -> tuple[Any, bool]:
-        """The cached prefix, and whether the store could be asked."""
-        past = DynamicCache()  # Without a configuration it keeps all tokens of window layers too.
+        """Returns a cache that holds the stored prefix, and whether the store was reachable."""
+        # Without a config, DynamicCache keeps all tokens even for sliding-window layers.
+        past = DynamicCache()
         try:
             match = self.store.match_prefix(keys)
             if not match.answered:
@@ -171,7 +183,7 @@ class PrefixCache:
         return past, True
 
     def _save(self, keys: kvstore.Keys, past: Any, cached: int) -> int:
-        """Returns the tokens that were stored."""
+        """Saves the blocks after the first `cached` tokens, and returns the tokens stored."""
         tokens = self.store.spec.block_tokens
         first = cached // tokens
         if len(keys) <= first:
@@ -181,19 +193,19 @@ class PrefixCache:
             view.copy_(tensor[0, :, cached : len(keys) * tokens].unflatten(1, (-1, tokens)))
         try:
             result = self.store.put(keys, blocks, skip_blocks=first)
-        except kvstore.StaleKeys:  # The namespace was cleared meanwhile.
+        except kvstore.StaleKeys:  # The namespace was cleared after the keys were computed.
             return 0
         self._warnings.check("saved", result)
         return result.stored * tokens
 
 
 def _tensors_of(past: Any) -> list[Any]:
-    """K and V of each layer in turn: sequence, head, token, element."""
+    """Returns each layer's K and V tensors, with the axes (sequence, head, token, element)."""
     return [tensor for layer in past.layers for tensor in (layer.keys, layer.values)]
 
 
 def _place_of(model: Any) -> str:
-    """What decides the dtype and the device of its KV."""
+    """Describes the model's dtype, device and autocast state, which determine those of its KV."""
     kind = model.device.type
     cast = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
     under = f" under autocast to {torch.get_autocast_dtype(kind)}" if cast else ""
@@ -201,7 +213,7 @@ def _place_of(model: Any) -> str:
 
 
 def _probe(model: Any) -> list[Any]:
-    """The model's KV for one token."""
+    """Checks that the model's KV can be reused, and returns its KV tensors for one token."""
     if not hasattr(model, "generate") or not hasattr(model, "config"):
         raise InvalidArgument(f"model is a {type(model).__name__}; pass an AutoModelForCausalLM")
     config = model.config.get_text_config()
@@ -240,8 +252,11 @@ def _is_causal(model: Any) -> bool:
 
 
 def _forget_offsets(model: Any) -> bool:
-    """Whether the model has an offset of positions, as Qwen-VL and GLM-4V do. They keep it from the
-    last prompt, and apply it to any call that comes with KV. That of plain text is 0."""
+    """Resets the model's position offsets to 0, and returns whether it has any.
+
+    Qwen-VL and GLM-4V keep the offset from the previous prompt, and apply it to every call that
+    passes in KV. Plain text needs an offset of 0.
+    """
     owners = [module for module in model.modules() if "rope_deltas" in vars(module)]
     for module in owners:
         module.rope_deltas = torch.zeros((1, 1), dtype=torch.long, device=model.device)
@@ -249,7 +264,7 @@ def _forget_offsets(model: Any) -> bool:
 
 
 def _keeps_state(model: Any) -> bool:
-    """Whether a sequence continues otherwise after another one has been computed in between."""
+    """Returns whether running an unrelated sequence in between changes a sequence's KV."""
 
     def compute(tokens: range, past: Any) -> Any:
         with torch.no_grad():
@@ -291,7 +306,7 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     refused += [name for name in _OWN_CACHE if setting(name) not in (None, False, "hybrid")]
     refused += ["use_cache"] if setting("use_cache") is False else []
     refused += ["is_causal"] if arguments.get("is_causal") is False or not _is_causal(model) else []
-    # Keys cover token ids, not padding, positions or images.
+    # Block keys cover only token ids, so padding, custom positions and images are refused.
     refused += [name for name, value in arguments.items() if not _is_plain_text(name, value)]
     if arguments.get("attention_mask") is None and _looks_padded(input_ids, model, setting):
         raise InvalidArgument(
@@ -306,7 +321,10 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
 
 
 def _is_plain_text(name: str, value: Any) -> bool:
-    """Whether the argument adds no input to the token ids. Some processors give images as lists."""
+    """Returns whether the argument adds no model input beyond the token ids.
+
+    Lists are searched too, because some processors pass images as lists.
+    """
     if name.endswith("_token_id"):
         return True
     if isinstance(value, torch.Tensor | np.ndarray):
@@ -318,11 +336,12 @@ def _is_plain_text(name: str, value: Any) -> bool:
 
 
 def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> bool:
-    """Whether `generate`, given no mask, would infer one with zeros."""
+    """Returns whether `generate` would mask some tokens as padding if it got no mask."""
 
     def tokens(name: str) -> set[int]:
         value = setting(name)
-        if value is None:  # A generation_config that is passed is completed from the model's.
+        # `generate` fills unset fields of a passed generation_config from the model's.
+        if value is None:
             value = getattr(model.generation_config, name, None)
         return set() if value is None else set(torch.as_tensor(value).flatten().tolist())
 
@@ -330,7 +349,10 @@ def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> 
 
 
 def _fingerprint(model: Any) -> bytes:
-    """Of the configuration and of samples of every weight: training changes nearly every number."""
+    """Hashes the model's configuration and a sample of every weight tensor.
+
+    Sampling is enough because training changes nearly every value.
+    """
     about = {name: value for name, value in model.config.to_dict().items() if name not in _VOLATILE}
     digest = hashlib.sha256(json.dumps(about, sort_keys=True, default=str).encode())
     samples: dict[Any, list[Any]] = {}
@@ -339,7 +361,8 @@ def _fingerprint(model: Any) -> bytes:
             raise InvalidArgument(f"{name} is offloaded, so the weights cannot be told apart")
         digest.update(f"{name} {weight.dtype} {tuple(weight.shape)}".encode())
         flat = weight.detach().reshape(-1)
-        sample = flat[:: len(flat) // _SAMPLES | 1]  # An odd step passes through all columns.
+        # An odd stride spreads the samples across the columns.
+        sample = flat[:: len(flat) // _SAMPLES | 1]
         samples.setdefault((weight.device, weight.dtype), []).append(sample)
     for alike in samples.values():
         digest.update(torch.cat(alike).cpu().view(torch.uint8).numpy().tobytes())

@@ -1,4 +1,4 @@
-"""A real model answers questions about one long text, with and without a prefix cache."""
+"""A demo in which a model answers questions about a long text, with and without a prefix cache."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _WEATHER: Final = ("calm", "foggy", "windy", "rainy", "clear", "cold")
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Seconds until its first token, and the answer's tokens and text."""
+    """One generated answer, with its time to first token in seconds."""
 
     ttft_s: float
     tokens: list[int]
@@ -41,7 +41,7 @@ class Answer:
 
 
 class _Stopwatch:
-    """A streamer: `generate` gives it the prompt, and then each new token."""
+    """A streamer that records the time at which `generate` emits the prompt and each new token."""
 
     def __init__(self) -> None:
         self.times = [time.perf_counter()]
@@ -54,8 +54,11 @@ class _Stopwatch:
 
 
 class Reader:
-    """The model of this name, on the CPU, and a text of about so many tokens. Its numbers are
-    float32, in which a prefill in two steps rounds least. Raises InvalidArgument."""
+    """Loads the model `name` on the CPU, and generates a text of about `text_tokens` tokens.
+
+    The model runs in float32, which minimizes rounding differences between cached and uncached
+    prefills. Raises InvalidArgument.
+    """
 
     def __init__(self, name: str, text_tokens: int) -> None:
         transformers.logging.set_verbosity_error()
@@ -70,7 +73,8 @@ class Reader:
             reason = str(error).strip().partition("\n")[0]
             raise InvalidArgument(f"the model {name!r} cannot be loaded: {reason}") from None
         most = getattr(self._model.config.get_text_config(), "max_position_embeddings", None)
-        if most is not None and text_tokens > (room := most - 128):  # for a question and its answer
+        # 128 tokens of the context are reserved for a question and its answer.
+        if most is not None and text_tokens > (room := most - 128):
             raise InvalidArgument(
                 f"{name} reads {most} tokens; give --prompt-tokens {room} or less"
             )
@@ -88,7 +92,7 @@ class Reader:
         return "\n".join(lines)
 
     def cache(self, address: str | None, **options: Any) -> PrefixCache:
-        """In this process it has room for all that the questions leave."""
+        """Returns a cache at `address`, or an in-process one that fits the KV of all questions."""
         if address is not None:
             return PrefixCache(self._model, address, wait=True, **options)
         with PrefixCache(self._model, dram="64MiB") as probe:
@@ -97,7 +101,7 @@ class Reader:
         return PrefixCache(self._model, dram=2 * blocks * block_bytes + (64 << 20))
 
     def ask(self, question: str, cache: PrefixCache | None) -> Answer:
-        """Greedily, so that the answers can be compared."""
+        """Answers a question with greedy decoding, so that answers can be compared between runs."""
         text = f"{self._text}\n\nAnswer from the log in one short sentence. {question}"
         if self._tokenizer.chat_template:
             chat = [{"role": "user", "content": text}]

@@ -1,8 +1,9 @@
-"""What names a model in its blocks' keys: its name, and a fingerprint of its weights, so that
-another fine-tune of the same name finds no blocks.
+"""Identifies a model in block keys by its name and a fingerprint of its weights.
 
-The fingerprint reads a few MiB of each file, spread over it: training changes nearly every number.
-What changes only a few small tensors may go unseen; then name the weights.
+The fingerprint keeps two fine-tunes with the same name from sharing blocks. It samples 2 MiB spread
+across each file, which is enough because training changes nearly every value.
+
+A change to only a few small tensors may go unnoticed. Users must then set the "weights" option.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final
 from kvstore.errors import InvalidArgument
 
 _SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-_SAMPLES: Final = 64  # a file
+_SAMPLES: Final = 64  # The fingerprint reads this many samples from each weight file.
 _SAMPLE_BYTES: Final = 32 << 10
 _OF_TRAINERS: Final = re.compile(
     r"(training_args|optimizer|scheduler|scaler|rng_state(_\d+)?)\.\w+"
@@ -28,19 +29,19 @@ _OF_SAFETENSORS: Final = ("auto", "hf", "safetensors", "fastsafetensors", "runai
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A fingerprint, and what went into it by the names that a user knows."""
+    """A fingerprint, together with its inputs (`facts`) under names that a user recognizes."""
 
     fingerprint: str
     facts: dict[str, str]
 
 
 def setting_facts(settings: Iterable[str]) -> list[tuple[str, str]]:
-    """Each `name=value` under its name."""
+    """Converts each `name=value` string into the pair (name, `name=value`)."""
     return [(setting.partition("=")[0], setting) for setting in settings]
 
 
 def config_facts(name: str, fields: object) -> dict[str, str]:
-    """Each field of a model's configuration under its path."""
+    """Flattens a model's nested configuration into a dict that is keyed by dotted paths."""
     if not isinstance(fields, dict):
         return {name: repr(fields)}
     nested = (config_facts(f"{name}.{key}", fields[key]) for key in sorted(fields, key=str))
@@ -48,10 +49,10 @@ def config_facts(name: str, fields: object) -> dict[str, str]:
 
 
 def model_name(named: str) -> str:
-    """The last part of a folder's or a repository's name.
+    """Returns the last component of a model's folder or repository name.
 
-    Engines without network name the folder in which Hugging Face keeps a repository:
-    .../models--OWNER--NAME/snapshots/COMMIT.
+    Offline engines pass a Hugging Face cache folder, .../models--OWNER--NAME/snapshots/COMMIT, for
+    which the result is NAME.
     """
     folder = Path(named) if Path(named).name else Path(named).absolute()
     if folder.parent.name == "snapshots":
@@ -60,9 +61,9 @@ def model_name(named: str) -> str:
 
 
 def fingerprint(folder: Path | None, *more: str) -> str:
-    """Of the weight files in `folder`, if one is given, and of what else changes the numbers.
+    """Hashes the weight files in `folder`, if one is given, together with the strings in `more`.
 
-    The folder's own name plays no part. Raises InvalidArgument if no weights are there.
+    The folder's name does not affect the result. Raises InvalidArgument if it has no weight files.
     """
     return identity_of(folder, [("", text) for text in more]).fingerprint
 
@@ -70,8 +71,10 @@ def fingerprint(folder: Path | None, *more: str) -> str:
 def identity_of(
     folder: Path | None, more: Iterable[tuple[str, str]], load_format: str | None = None
 ) -> Identity:
-    """The same, where each text has a name. With the engine's `load_format`, files that it is sure
-    not to load are left out."""
+    """Returns a fingerprint of the weight files and the (name, text) pairs, with its inputs.
+
+    If the engine's `load_format` is given, files that it never loads are left out.
+    """
     digest, facts = hashlib.sha256(), {}
     for name, text in more:
         digest.update(f"{len(text)}:{text}".encode())
