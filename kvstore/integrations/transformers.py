@@ -296,7 +296,9 @@ def _check_call(model: Any, input_ids: Any, arguments: dict[str, Any]) -> None:
     if model.training:
         raise InvalidArgument("the model is in training mode; call model.eval()")
     if getattr(model, "peft_config", None):
-        raise InvalidArgument("adapters can be switched unseen; call merge_and_unload() first")
+        raise InvalidArgument(
+            "the cache cannot detect when PEFT adapters are switched; call merge_and_unload() first"
+        )
     defaults = arguments.get("generation_config") or model.generation_config
 
     def setting(name: str) -> Any:
@@ -358,7 +360,7 @@ def _fingerprint(model: Any) -> bytes:
     samples: dict[Any, list[Any]] = {}
     for name, weight in itertools.chain(model.named_parameters(), model.named_buffers()):
         if weight.is_meta:
-            raise InvalidArgument(f"{name} is offloaded, so the weights cannot be told apart")
+            raise InvalidArgument(f"{name} is offloaded, so the weights cannot be fingerprinted")
         digest.update(f"{name} {weight.dtype} {tuple(weight.shape)}".encode())
         flat = weight.detach().reshape(-1)
         # An odd stride spreads the samples across the columns.

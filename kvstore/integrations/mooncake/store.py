@@ -514,7 +514,7 @@ class MooncakeDistributedStore:
         try:
             pattern = re.compile(regex_pattern)
         except re.error as error:
-            log.warning("kvstore: %r is no regular expression: %s", regex_pattern, error)
+            log.warning("kvstore: %r is not a valid regular expression: %s", regex_pattern, error)
             return INVALID
         return self._objects.remove_matching(pattern) if self._objects else INVALID
 

@@ -84,7 +84,7 @@ def layout_of(memory: Any) -> Layout:
             whole = nbytes == math.prod(shape) * element_bytes == len(memory) - offset
             if whole and offset >= HEADER.size and min(shape, default=0) >= 0:
                 return Layout(name, shape, offset)
-    raise InvalidArgument("an object or buffer is no tensor: its header is missing or wrong")
+    raise InvalidArgument("an object or buffer is not a tensor: its header is missing or wrong")
 
 
 def tensor_in(memory: Any) -> Any:
@@ -102,6 +102,6 @@ def tensor_in(memory: Any) -> Any:
 def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
-        raise InvalidArgument(f"no buffer is at {address} with {size} bytes")
+        raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
     # Slicing one huge array type keeps ctypes from caching a new type for every size.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

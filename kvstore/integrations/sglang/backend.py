@@ -184,7 +184,7 @@ class KvstoreHiCache(HiCacheStorage):
             self._warnings.say(
                 "prefix",
                 'set "hicache_storage_pass_prefix_keys": true; without it, eviction may take a '
-                "prompt's head before its tail",
+                "prompt's prefix before its suffix",
             )
         self._name_save(keys, extra_info)
         return self._save(self._pools["kv"], keys, host_indices, _prefix(extra_info))

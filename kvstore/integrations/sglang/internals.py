@@ -32,7 +32,9 @@ def guarded() -> Iterator[None]:
         yield
     except (ImportError, AttributeError) as error:
         SGLANG.check(sglang_version())
-        raise SGLANG.refusal(sglang_version(), f"lacks what guards the KV ({error})") from error
+        raise SGLANG.refusal(
+            sglang_version(), f"lacks a required internal API ({error})"
+        ) from error
 
 
 # ---- settings ------------------------------------------------------------------------------------

@@ -279,7 +279,9 @@ class HostEvents(SaveEvents):
             blocks.poll()
         except (kvstore.InvalidArgument, kvstore.NodeRefused) as error:
             if warnings.due("node"):
-                _log.warning('the store has no KV events, but for "kv_events": "saves": %s', error)
+                _log.warning(
+                    'the store publishes no KV events; try "kv_events": "saves": %s', error
+                )
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events

@@ -56,9 +56,15 @@ def watch_engine(scheduler: Watcher) -> None:
     _schedulers.add(scheduler)
     _hook(internals.CALL_WORKERS, _before_rpc)
     _hook(internals.SHARE_REQUEST, _before_shared_request)
-    _wrap_if_there(internals.SET_WEIGHT_VERSION, _with_version, "replicas share no new weights' KV")
     _wrap_if_there(
-        internals.RESET_ENCODER_CACHE, _with_encoder_reset, "new weights save no KV of images"
+        internals.SET_WEIGHT_VERSION,
+        _with_version,
+        "replicas cannot share KV after a weight update",
+    )
+    _wrap_if_there(
+        internals.RESET_ENCODER_CACHE,
+        _with_encoder_reset,
+        "the KV of images is not saved after a weight update",
     )
 
 
@@ -134,7 +140,7 @@ def _before_rpc(method: object, *_: Any, **__: Any) -> None:
     name = method if isinstance(method, str) else getattr(method, "__name__", "")
     if "weight" in name.lower() and name not in internals.LEAVE_WEIGHTS_ALONE:
         for scheduler in _schedulers:
-            scheduler.weights.forget(f"the workers were told to {name}")
+            scheduler.weights.forget(f"the workers were asked to {name}")
 
 
 def _with_version(plain: Callable[..., Any], core: Any, weight_version: object) -> None:

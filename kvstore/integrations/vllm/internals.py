@@ -57,7 +57,7 @@ def starting(releases: Releases) -> Iterator[None]:
     try:
         yield
     except (ImportError, AttributeError) as error:
-        raise releases.refusal(given, f"lacks a name that it needs ({error})") from error
+        raise releases.refusal(given, f"lacks a required internal API ({error})") from error
 
 
 def _require_field(module: str, owner: str, name: str) -> None:

@@ -255,7 +255,7 @@ class Link:
             _log.info("the transport is %s: %s", store.transport, store.transport_reason)
         if self._config.kv_transfer_config.kv_load_failure_policy != "recompute":
             _log.warning(
-                "a request whose blocks are lost on the way will fail; "
+                "a request whose blocks cannot be loaded will fail; "
                 'set "kv_load_failure_policy": "recompute"'
             )
         if media_are_counted(self._config):

@@ -219,7 +219,7 @@ class WorkerAdapters:
         return None if digest is None else Load(digest)
 
     def _read(self, request: Any) -> Load:
-        why = "this executor does not show the connector where vLLM keeps its adapters"
+        why = "this executor does not give the connector access to vLLM's LoRA manager"
         try:
             if self.manager is not None:
                 return Load(_load_of(internals.read_adapter(self.manager, request)).digest)

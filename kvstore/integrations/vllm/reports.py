@@ -12,11 +12,11 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
 
 _COUNTS: Final = {
     "blocks_asked_for": "Blocks whose load from the store was begun, over all ranks.",
-    "blocks_lost": "Blocks that were asked for and did not come, over all ranks.",
+    "blocks_lost": "Blocks that failed to load from the store, over all ranks.",
     "blocks_to_save": "Blocks whose save to the store was begun, over all ranks.",
     "saves_failed": "Saves of which not every block reached the store, over all ranks.",
     "handovers": "Requests whose prompt another engine has computed and announced.",
-    "handovers_missed": "Of these, requests whose blocks were not all announced and there in time.",
+    "handovers_missed": "Handed-over requests whose blocks did not all reach the store in time.",
     "loaded_bytes": "Bytes that were loaded from the store, over all ranks.",
     "saved_bytes": "Bytes that were new to the store and reached it, over all ranks.",
 }
@@ -91,13 +91,13 @@ class Metrics(KVConnectorPromMetrics):
         super().__init__(*given)
         self._info = self._gauge_cls(
             name="vllm:kvstore_info",
-            documentation="1: where the engine keeps its blocks, for a conductor.",
+            documentation="Info metric. A conductor finds the engine's blocks by the labels.",
             labelnames=[*self._labelnames, *_IDENTITY_LABELS],
             multiprocess_mode="mostrecent",
         )
         self._splits_info = self._gauge_cls(
             name="vllm:kvstore_splits_info",
-            documentation="1: the namespaces of other pipeline splits that the engine loads from.",
+            documentation="Info metric. The label lists the namespaces of other pipeline splits.",
             labelnames=[*self._labelnames, "namespaces"],
             multiprocess_mode="mostrecent",
         )

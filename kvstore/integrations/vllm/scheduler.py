@@ -129,7 +129,7 @@ class Scheduler:
             try:
                 self.events = kind(vllm_config, kv_cache_config, self._link)
             except (ImportError, AttributeError) as error:
-                _log.warning("this vLLM lacks a name (%s), so the store has no KV events", error)
+                _log.warning("this vLLM lacks an API (%s), so the store has no KV events", error)
         self.block_pool: Any = None  # `bind_gpu_block_pool` sets this to vLLM's BlockPool.
         self.alone = True  # A hook clears this flag if the connector is inside a MultiConnector.
         self.model_config: Any = vllm_config.model_config
@@ -166,7 +166,7 @@ class Scheduler:
         limits = read_limits(request.kv_transfer_params)
         if limits.invalid and self._warnings.due("limits"):
             _log.warning(
-                "%s of request %s is misspelt, or no whole number of at least 0, so it counts as 0",
+                "%s of request %s is misspelt or not a non-negative integer, so it counts as 0",
                 *(limits.invalid[0], request.request_id),
             )
         state = _State.AWAITING if handover.handed else _State.MATCHING

@@ -208,7 +208,9 @@ class Worker:
         """Finishes the layer-wise loads. Call it after the forward pass and before saves commit."""
         loads, self._loading = self._loading, []
         if loads and not self.layers.end_loads():
-            _log.warning("vLLM does not wait for each layer of this model; loads now come whole")
+            _log.warning(
+                "vLLM does not wait for each layer of this model, so layer-wise loads stop"
+            )
             self._failed_loads |= {move.request for move in loads}
             self._fail({page for move in loads for page in move.pages()})
         if loads:
