@@ -144,8 +144,8 @@ class Warnings:
     def connected(self, store: kvstore.Store, what: str) -> None:
         """Logs the startup line, which says what is cached, where, and over which transport."""
         namespace = store.spec.namespace_id[:4].hex()
-        told = (what, namespace, self._address, store.transport)
-        self._log.info("kvstore caches %s (namespace %s) at %s, transport %s", *told)
+        arguments = (what, namespace, self._address, store.transport)
+        self._log.info("kvstore caches %s (namespace %s) at %s, transport %s", *arguments)
         if store.transport == "none yet":
             self.away(store.transport_reason)
 

@@ -39,7 +39,7 @@ class Block:
     about: Any
     index: int
     tier: int = ABSENT
-    told: int = ABSENT
+    reported_tier: int = ABSENT
 
     def chains(self) -> set[bytes]:
         """Returns the block's chain hashes, which are its keys without the shard suffix."""
@@ -57,10 +57,10 @@ class HostBlocks:
         self._absent: dict[Block, None] = {}
         self._unsure: dict[Block, None] = {}
         # Blocks wait here until their tier change is reported, even if no longer tracked.
-        self._untold: dict[Hashable, Block] = {}
+        self._unreported: dict[Hashable, Block] = {}
         self._answers = True
         # After a node joins or leaves, absent blocks stay tracked because they may come back.
-        self._anew = False
+        self._resyncing = False
 
     def __len__(self) -> int:
         return len(self._blocks)
@@ -74,8 +74,8 @@ class HostBlocks:
         if (known := self._blocks.get(block.name)) is not None:
             block.tier = known.tier
             self._forget(known)
-        if (told := self._untold.pop(block.name, None)) is not None:
-            block.told = told.told
+        if (pending := self._unreported.pop(block.name, None)) is not None:
+            block.reported_tier = pending.reported_tier
         self._blocks[block.name] = block
         for chain in block.chains():
             self._by_chain[chain] = (*self._by_chain.get(chain, ()), block)
@@ -107,17 +107,17 @@ class HostBlocks:
 
     def tell_again(self) -> None:
         """Queues all stored blocks to be reported again, after the listener has lost its state."""
-        self._untold.clear()
+        self._unreported.clear()
         for block in self._blocks.values():
-            block.told = ABSENT
+            block.reported_tier = ABSENT
             self._set_tier(block, block.tier)
 
     def _set_tier(self, block: Block, tier: int) -> None:
         block.tier = tier
-        if tier == block.told:
-            self._untold.pop(block.name, None)
+        if tier == block.reported_tier:
+            self._unreported.pop(block.name, None)
         else:
-            self._untold[block.name] = block
+            self._unreported[block.name] = block
 
     def poll(self) -> None:
         """Refreshes the blocks' tiers. While the node is unreachable, all blocks count as absent.
@@ -161,16 +161,16 @@ class HostBlocks:
             self._set_tier(block, ABSENT if ABSENT in shards else max(shards))
             if block.tier != ABSENT:
                 self._absent.pop(block, None)
-            elif not self._anew:
+            elif not self._resyncing:
                 self._absent[block] = None
         self._unsure.clear()
-        self._anew = False
+        self._resyncing = False
         for answer in answers:
             self._note(answer.changed)
 
     def _note(self, changed: kvstore.Keys | None) -> None:
         if changed is None:
-            self._unsure, self._anew = dict.fromkeys(self._blocks.values()), True
+            self._unsure, self._resyncing = dict.fromkeys(self._blocks.values()), True
             return
         keys = changed.array.tobytes()
         for at in range(0, len(keys), KEY_BYTES):
@@ -179,8 +179,8 @@ class HostBlocks:
 
     def take_changes(self) -> list[tuple[Block, int]]:
         """Returns (block, previously reported tier) for each tier change since the last call."""
-        changes = [(block, block.told) for block in self._untold.values()]
+        changes = [(block, block.reported_tier) for block in self._unreported.values()]
         for block, _ in changes:
-            block.told = block.tier
-        self._untold.clear()
+            block.reported_tier = block.tier
+        self._unreported.clear()
         return changes

@@ -114,11 +114,11 @@ class Objects:
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
         # Removing these keys failed, so an unreachable node may still hold them.
-        self._owed_removals: set[Key] = set()
+        self._pending_removals: set[Key] = set()
         # `look_up` has counted these keys as misses, and they have not been stored since.
         self._missed: set[Key] = set()
         # These objects may have been stored without getting the pin that their put requested.
-        self._owed_pins: set[Key] = set()
+        self._pending_pins: set[Key] = set()
 
     def close(self) -> None:
         with self._lock:
@@ -162,8 +162,8 @@ class Objects:
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
             # Failed removals are retried first, or a returning node would restore the old value.
-            if self._owed_removals:
-                self._remove([name for name in names[part] if name in self._owed_removals])
+            if self._pending_removals:
+                self._remove([name for name in names[part] if name in self._pending_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
 
         return self.batched(put_part, 0, len(names))
@@ -208,7 +208,7 @@ class Objects:
             stored = [i for i in self._to_pin(names, result) if found[i] == codes.OK]
             pinned = self._pin([names[i] for i in stored], config, exclusive)
             with self._lock:
-                self._owed_pins.difference_update(names[i] for i in stored)
+                self._pending_pins.difference_update(names[i] for i in stored)
             for i, code in zip(stored, pinned, strict=True):
                 found[i] = code
         self._end_soft_pins(0 if codes.NO_SPACE in found else math.inf)
@@ -231,8 +231,10 @@ class Objects:
         with self._lock:
             for name, status in zip(names, result, strict=True):
                 if status in (Status.OK, Status.OUTCOME_UNKNOWN):
-                    self._owed_pins.add(name)
-            return [i for i, status in enumerate(result) if status and names[i] in self._owed_pins]
+                    self._pending_pins.add(name)
+            return [
+                i for i, status in enumerate(result) if status and names[i] in self._pending_pins
+            ]
 
     def _pin(self, names: list[Key], config: ReplicateConfig, exclusive: bool) -> list[int]:
         if not names:
@@ -484,7 +486,7 @@ class Objects:
             self.remove_everywhere(names, self._nodes[self.store])
         except NodeUnavailable:
             with self._lock:
-                self._owed_removals.update(names)
+                self._pending_removals.update(names)
             raise
 
     def remove_everywhere(self, names: list[Key], nodes: Nodes) -> tuple[int, list[bool]]:
@@ -494,7 +496,7 @@ class Objects:
         """
         reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
-            self._owed_removals.difference_update(names)
+            self._pending_removals.difference_update(names)
             # A leftover soft pin would, on expiry, end the hard pin of a later put.
             self._soft_pins.forget(names)
         return reached, was_pinned

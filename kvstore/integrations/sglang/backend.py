@@ -142,12 +142,12 @@ class KvstoreHiCache(HiCacheStorage):
             return None
         whole = [pages for name, pages in self._pools.items() if name in self._whole]
         chains = Chains(whole, self._config.tp_rank)
-        return chains if chains.is_named_here else None
+        return chains if chains.is_reported_here else None
 
     def _note_policies(self, transfers: list[Any]) -> None:
         self._whole |= {str(t.name) for t in transfers if t.hit_policy == PoolHitPolicy.ALL_PAGES}
 
-    def _name_lookup(
+    def _report_lookup(
         self, keys: list[str], extra_info: Any, hits: int = 0, tails: Sequence[Tail] = ()
     ) -> None:
         """Reports a looked-up prompt to the store's adaptive eviction policy.
@@ -155,14 +155,14 @@ class KvstoreHiCache(HiCacheStorage):
         `tails` lists the sliding-window and recurrent-state pages that a hit of `hits` pages loads.
         """
         if keys and (chains := self._chains(extra_info)):
-            head = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
-            names = head + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
+            prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
+            names = prefix + chains.names(keys[:hits], tails) + chains.names(keys[hits:])
             with contextlib.suppress(StoreClosed):
                 self._store._name_prompt(
-                    names[:_CALL_BLOCKS_MAX], len(head), needs_tail=bool(tails)
+                    names[:_CALL_BLOCKS_MAX], len(prefix), needs_tail=bool(tails)
                 )
 
-    def _name_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
+    def _report_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
         """Reports saved pages to the store's adaptive eviction policy.
 
         Lookups do not cover generated pages, or new sliding windows and recurrent states. SGLang
@@ -186,7 +186,7 @@ class KvstoreHiCache(HiCacheStorage):
                 'set "hicache_storage_pass_prefix_keys": true; without it, eviction may take a '
                 "prompt's prefix before its suffix",
             )
-        self._name_save(keys, extra_info)
+        self._report_save(keys, extra_info)
         return self._save(self._pools["kv"], keys, host_indices, _prefix(extra_info))
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
@@ -195,7 +195,7 @@ class KvstoreHiCache(HiCacheStorage):
             (self._pools[str(t.name)], t.keys) for t in transfers if t.keys and _window(t)
         ]:
             # All pools in one call have the same page keys, so the first pool's keys are enough.
-            self._name_save(tails[0][1], extra_info, tails)
+            self._report_save(tails[0][1], extra_info, tails)
         return {each.name: self._save_pool(each, extra_info) for each in transfers}
 
     def _save_pool(self, transfer: Any, extra_info: Any) -> list[bool]:
@@ -239,7 +239,7 @@ class KvstoreHiCache(HiCacheStorage):
         # If the KV pool holds no bytes, the data is in other pools that this call cannot check.
         if not pages.block_bytes:
             return 0
-        self._name_lookup(keys, extra_info)
+        self._report_lookup(keys, extra_info)
         if (held := self._held([pages], keys)) is None:
             return 0
         return self._counted([pages], keys, int(restorable(held[0], None).sum()))
@@ -265,7 +265,7 @@ class KvstoreHiCache(HiCacheStorage):
         by_all = (np.flatnonzero(np.logical_and.reduce(ends)) + 1).tolist()
         hits = self._counted(pools, keys, by_all[-1] if by_all else 0)
         tails = [(pages, keys[:hits][-n:]) for pages, n in zip(pools, windows, strict=True) if n]
-        self._name_lookup(keys, extra_info, hits, tails)
+        self._report_lookup(keys, extra_info, hits, tails)
         return PoolTransferResult(hits, longest, by_all)
 
     def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
@@ -385,8 +385,8 @@ def _prefix(extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
 
 def _chain(pages: Pages, prefix: Sequence[str], keys: list[str]) -> tuple[list[str], int]:
     """Returns the block names of `prefix` followed by `keys`, and the number of prefix blocks."""
-    head = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
-    return pages.names([*head, *keys]), len(head) * pages.split
+    kept_prefix = prefix[: max(0, _CALL_BLOCKS_MAX // pages.split - len(keys))]
+    return pages.names([*kept_prefix, *keys]), len(kept_prefix) * pages.split
 
 
 def _sample(samples: deque[tuple[int, float]], pages: Pages, blocks: int, began: float) -> None:

@@ -27,7 +27,7 @@ class Chains:
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
         self._shared = whole[0].replicated
         self._tags = [tag for pages in whole for tag in self._tags_of(pages)]
-        self.is_named_here = bool(self._tags) and not (self._shared and rank > 0)
+        self.is_reported_here = bool(self._tags) and not (self._shared and rank > 0)
 
     def _tags_of(self, pages: Pages) -> list[str]:
         if not pages.block_bytes:

@@ -91,8 +91,8 @@ class Pages:
         # The view is used only if it matches the addresses that the pool itself reports.
         for page in (0, num_pages - 1):
             ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
-            told = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
-            if ours != list(zip(*told, strict=True)):
+            reported = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
+            if ours != list(zip(*reported, strict=True)):
                 return None
         return np.asarray(view)
 

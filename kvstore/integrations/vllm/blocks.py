@@ -127,20 +127,20 @@ def is_plain_attention(kv_cache_config: Any) -> bool:
     )
 
 
-def way_of(vllm_config: Any, kv_cache_config: Any) -> str:
+def storage_summary(vllm_config: Any, kv_cache_config: Any) -> str:
     """Describes for the startup log how the pages are stored, and any limits on sharing them."""
     opaque = sorted({each.name for each in internals.layers_of(kv_cache_config) if each.foreign})
     if internals.context_facts(vllm_config):
         opaque.append("context parallelism")
-    way = "stored by kvstore's rules"
+    summary = "stored by kvstore's rules"
     if opaque:
-        way = (
+        summary = (
             f"stored as opaque pages under vLLM's rule for {', '.join(opaque)}, so only engines "
             "with the same backend, layout and division among ranks share them"
         )
     if skipped := sum(map(internals.is_skipped, kv_cache_config.kv_cache_groups)):
-        way += f", without the {skipped} of its groups that vLLM fills again after a hit"
-    return way
+        summary += f", without the {skipped} of its groups that vLLM fills again after a hit"
+    return summary
 
 
 # ---- describing a worker's KV groups -------------------------------------------------------------

@@ -144,7 +144,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_connector_output(self, connector_output: Any) -> None:
         if connector_output.kv_connector_worker_meta:
-            self._scheduler.hear(connector_output.kv_connector_worker_meta)
+            self._scheduler.on_report(connector_output.kv_connector_worker_meta)
         self._scheduler.on_failed_loads(
             connector_output.failed_recving, connector_output.invalid_block_ids
         )

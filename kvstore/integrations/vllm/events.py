@@ -273,8 +273,8 @@ class HostEvents(SaveEvents):
             for block in _blocks_of(each, keys):
                 blocks.add(block)
             step = each.run.spec.block_size // self._hash_tokens
-            head = each.hashes[step - 1 : each.run.first * step : step]
-            blocks.touch((each.run.group, known) for known in reversed(head))
+            prefix = each.hashes[step - 1 : each.run.first * step : step]
+            blocks.touch((each.run.group, known) for known in reversed(prefix))
         try:
             blocks.poll()
         except (kvstore.InvalidArgument, kvstore.NodeRefused) as error:
@@ -314,11 +314,11 @@ def _events_of(changes: list[tuple[Block, int]]) -> Iterator[Any]:
     """
     stored = defaultdict(list)
     removed = defaultdict(list)
-    for block, told in changes:
+    for block, reported_tier in changes:
         if block.tier:
             stored[block.about, block.tier].append(block.index)
-        if told:
-            removed[block.about.group, told].append(block)
+        if reported_tier:
+            removed[block.about.group, reported_tier].append(block)
     pieces = []
     for (run, tier), indices in stored.items():
         for _, each in itertools.groupby(enumerate(sorted(indices)), lambda at: at[1] - at[0]):

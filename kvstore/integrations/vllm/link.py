@@ -32,7 +32,7 @@ from kvstore.integrations.connection import Throttle
 from kvstore.integrations.private_node import PrivateNode
 from kvstore.integrations.splits import HeldGroup, Splits, groups_of_split
 from kvstore.integrations.vllm import internals
-from kvstore.integrations.vllm.blocks import way_of
+from kvstore.integrations.vllm.blocks import storage_summary
 from kvstore.integrations.vllm.keys import media_are_counted, weights_of, with_variables
 from kvstore.integrations.vllm.options import Options
 from kvstore.integrations.vllm.plan import Setup, WorkerGroups
@@ -52,8 +52,8 @@ class Link:
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
-        self._way, self._num_pages = (
-            way_of(vllm_config, kv_cache_config),
+        self._storage_summary, self._num_pages = (
+            storage_summary(vllm_config, kv_cache_config),
             kv_cache_config.num_blocks,
         )
         parallel = vllm_config.parallel_config
@@ -100,7 +100,7 @@ class Link:
         """Returns whether the store is open and its `Setup` has been sent to the workers."""
         return self.store is not None and self._setup is None
 
-    def hear(self, workers: list[WorkerGroups]) -> None:
+    def on_report(self, workers: list[WorkerGroups]) -> None:
         """Records the workers' KV groups, and opens the store once all workers have reported.
 
         Raises InvalidArgument or NodeRefused.
@@ -242,7 +242,7 @@ class Link:
             store.spec.model,
             ", ".join(f"{count} {kind}" for kind, count in kinds.items()),
             max(group.block_tokens for _, group in self.groups),
-            self._way,
+            self._storage_summary,
             store.spec.namespace_id[:4].hex(),
             where,
             f"transport {store.transport}" if self._answers else "not reached yet",

@@ -111,7 +111,7 @@ class Metrics(KVConnectorPromMetrics):
             for name, meaning in _OF_PINS.items()
         ]
         # For each engine, this dict holds the info series that are currently set to 1.
-        self._told: dict[int, list[Any]] = {}
+        self._info_series: dict[int, list[Any]] = {}
         self._counters = {}
         for name, meaning in _COUNTS.items():
             counter = self._counter_cls(
@@ -133,7 +133,7 @@ class Metrics(KVConnectorPromMetrics):
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():
             if name == IDENTITY:
-                self._tell(engine_idx, value)
+                self._report_identity(engine_idx, value)
             elif name == PINS:
                 for rank, figures in value.items():
                     for gauge, figure in zip(self._pins, figures, strict=True):
@@ -144,19 +144,19 @@ class Metrics(KVConnectorPromMetrics):
             else:
                 self._counters[name, engine_idx].inc(value)
 
-    def _tell(self, engine: int, identity: dict[str, str]) -> None:
+    def _report_identity(self, engine: int, identity: dict[str, str]) -> None:
         labels = self.per_engine_labelvalues[engine]
-        told = [(self._info, [*labels, *(identity[label] for label in _IDENTITY_LABELS)])]
+        series = [(self._info, [*labels, *(identity[label] for label in _IDENTITY_LABELS)])]
         if others := identity.get(OTHER_SPLITS):
-            told.insert(0, (self._splits_info, [*labels, others]))
-        for gauge, values in told:
+            series.insert(0, (self._splits_info, [*labels, others]))
+        for gauge, values in series:
             gauge.labels(*values).set(1)
-        for gauge, values in self._told.get(engine, ()):
-            if (gauge, values) in told:
+        for gauge, values in self._info_series.get(engine, ()):
+            if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
             # Stale series are removed, or every weight version would leave one behind.
             # With Ray or several API servers, a series cannot be removed and stays at 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)
-        self._told[engine] = told
+        self._info_series[engine] = series

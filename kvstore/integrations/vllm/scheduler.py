@@ -762,10 +762,10 @@ class Scheduler:
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
-    def hear(self, report: Report) -> None:
+    def on_report(self, report: Report) -> None:
         """Processes the workers' report after a step."""
         if report.workers:
-            self._link.hear(report.workers)
+            self._link.on_report(report.workers)
         if report.lora:
             self._adapters.on_report(report.lora)
         for number, stored in report.saves:

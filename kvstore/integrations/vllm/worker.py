@@ -283,10 +283,10 @@ class Worker:
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
         """Queues a save's result for the scheduler. Returns False if it was already reported."""
-        if news := number in self._unreported:
+        if unreported := number in self._unreported:
             self._unreported.remove(number)
             self._report.saves.append((number, stored))
-        return news
+        return unreported
 
     def _give_up(self, verb: str, move: Move, error: Exception) -> None:
         if self._warnings.due(verb):
