@@ -1,4 +1,4 @@
-"""What vLLM tells others about the store: counts for its log and Prometheus."""
+"""Reports the connector's statistics to vLLM's log and to Prometheus."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
 
 _COUNTS: Final = {
     "blocks_asked_for": "Blocks whose load from the store was begun, over all ranks.",
-    "blocks_lost": "Blocks that were asked for and did not come, over all ranks.",
+    "blocks_lost": "Blocks that failed to load from the store, over all ranks.",
     "blocks_to_save": "Blocks whose save to the store was begun, over all ranks.",
     "saves_failed": "Saves of which not every block reached the store, over all ranks.",
     "handovers": "Requests whose prompt another engine has computed and announced.",
-    "handovers_missed": "Of these, requests whose blocks were not all announced and there in time.",
+    "handovers_missed": "Handed-over requests whose blocks did not all reach the store in time.",
     "loaded_bytes": "Bytes that were loaded from the store, over all ranks.",
     "saved_bytes": "Bytes that were new to the store and reached it, over all ranks.",
 }
@@ -29,15 +29,18 @@ _OF_PINS: Final = {
     "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
     "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
 }
-PINS: Final = "pins"  # in a worker's stats: those three figures, by its rank
+# Under this key, a worker's stats map its rank to the three gauge values in `_OF_PINS`.
+PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
-IDENTITY: Final = "identity"  # in the scheduler's stats: the labels of vllm:kvstore_info
-OTHER_SPLITS: Final = "other_splits"  # within that: the namespaces of vllm:kvstore_splits_info
+# Under this key, the scheduler's stats hold the labels of vllm:kvstore_info.
+IDENTITY: Final = "identity"
+# Under this key, the IDENTITY entry holds the namespaces for vllm:kvstore_splits_info.
+OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
 
 class Stats(KVConnectorStats):
-    """Counts, and lists of times, since the last report: what vLLM logs every ten seconds."""
+    """The counters and transfer times since the last report, which vLLM logs every ten seconds."""
 
     def is_empty(self) -> bool:
         return not any(self.data.values())
@@ -46,7 +49,7 @@ class Stats(KVConnectorStats):
         self.data.clear()
 
     def add(self, name: str, value: Any) -> None:
-        """Adds to a count, or extends a list."""
+        """Adds `value` to the counter `name`, or appends it if it is a list of timings."""
         if not value:
             return
         if isinstance(value, list):
@@ -65,7 +68,11 @@ class Stats(KVConnectorStats):
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        """vLLM's line does not name the connector, so the figures of its transfers do."""
+        """Summarizes the stats for vLLM's log line.
+
+        The transfer counts are prefixed with "kvstore", because the line does not name the
+        connector.
+        """
         line: dict[str, int | float] = {}
         for verb, moved in (("load", "loaded"), ("save", "saved")):
             if times := self.data.get(f"{verb}_seconds"):
@@ -78,19 +85,19 @@ class Stats(KVConnectorStats):
 
 
 class Metrics(KVConnectorPromMetrics):
-    """The same counts, and histograms of the times, on vLLM's `/metrics`."""
+    """Exports the connector's counters, gauges and latency histograms on vLLM's `/metrics`."""
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
         self._info = self._gauge_cls(
             name="vllm:kvstore_info",
-            documentation="1: where the engine keeps its blocks, for a conductor.",
+            documentation="Info metric. A conductor finds the engine's blocks by the labels.",
             labelnames=[*self._labelnames, *_IDENTITY_LABELS],
             multiprocess_mode="mostrecent",
         )
         self._splits_info = self._gauge_cls(
             name="vllm:kvstore_splits_info",
-            documentation="1: the namespaces of other pipeline splits that the engine loads from.",
+            documentation="Info metric. The label lists the namespaces of other pipeline splits.",
             labelnames=[*self._labelnames, "namespaces"],
             multiprocess_mode="mostrecent",
         )
@@ -103,7 +110,8 @@ class Metrics(KVConnectorPromMetrics):
             )
             for name, meaning in _OF_PINS.items()
         ]
-        self._told: dict[int, list[Any]] = {}  # by engine
+        # For each engine, this dict holds the info series that are currently set to 1.
+        self._info_series: dict[int, list[Any]] = {}
         self._counters = {}
         for name, meaning in _COUNTS.items():
             counter = self._counter_cls(
@@ -125,7 +133,7 @@ class Metrics(KVConnectorPromMetrics):
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, value in transfer_stats_data.items():
             if name == IDENTITY:
-                self._tell(engine_idx, value)
+                self._report_identity(engine_idx, value)
             elif name == PINS:
                 for rank, figures in value.items():
                     for gauge, figure in zip(self._pins, figures, strict=True):
@@ -136,18 +144,19 @@ class Metrics(KVConnectorPromMetrics):
             else:
                 self._counters[name, engine_idx].inc(value)
 
-    def _tell(self, engine: int, identity: dict[str, str]) -> None:
+    def _report_identity(self, engine: int, identity: dict[str, str]) -> None:
         labels = self.per_engine_labelvalues[engine]
-        told = [(self._info, [*labels, *(identity[label] for label in _IDENTITY_LABELS)])]
+        series = [(self._info, [*labels, *(identity[label] for label in _IDENTITY_LABELS)])]
         if others := identity.get(OTHER_SPLITS):
-            told.insert(0, (self._splits_info, [*labels, others]))
-        for gauge, values in told:
+            series.insert(0, (self._splits_info, [*labels, others]))
+        for gauge, values in series:
             gauge.labels(*values).set(1)
-        for gauge, values in self._told.get(engine, ()):
-            if (gauge, values) in told:
+        for gauge, values in self._info_series.get(engine, ()):
+            if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
-            # Each weight version would leave a series. Ray and several API servers keep it.
+            # Stale series are removed, or every weight version would leave one behind.
+            # With Ray or several API servers, a series cannot be removed and stays at 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)
-        self._told[engine] = told
+        self._info_series[engine] = series
