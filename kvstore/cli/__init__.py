@@ -1,4 +1,4 @@
-"""The `kvstore` command: `main` has the application; a module a group of commands beside it.
+"""The `kvstore` command. `main` builds the application from the commands in the other modules.
 
-Only this folder reads argv and imports typer and rich.
+Only this package parses the command line and imports typer and rich.
 """

@@ -1,8 +1,8 @@
-"""How a command is told which store to use: by --connect, else by KVSTORE_ADDRESS.
+"""Chooses the store that a command uses: --connect if given, otherwise KVSTORE_ADDRESS.
 
-The variable counts where a command cannot work without a running store, and takes the place of the
-master on this host. A command that does something else without an address, such as starting a
-store of its own, ignores it: a host that sets it for its engines must not get a benchmark's blocks.
+Commands that need a running store read the variable before they fall back to the local master.
+Commands that can run without one, for example by starting their own, ignore it. Otherwise a host
+that sets the variable for its engines would send benchmark blocks to the production store.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ def _needed(what: str) -> Any:
 
 
 def optional(what: str, without: str) -> Any:
-    """Returns --connect for a command that ignores the variable; `without` is its default."""
+    """Builds the --connect option for a command that ignores KVSTORE_ADDRESS. `what` is the help
+    text, and `without` describes what the command does without the option.
+    """
     text = f"{what} {VARIABLE} is not read."
     return typer.Option("--connect", metavar="ADDRESS", help=text, show_default=without)
 
@@ -38,7 +40,7 @@ Connect = Annotated[str | None, _needed(ANY_STORE)]
 ConnectMasters = Annotated[str | None, _needed(MASTERS)]
 ConnectOrOwn = Annotated[str | None, optional(ANY_STORE, "a store of its own")]
 
-# Releases up to 0.3 took the address in these ways.
+# The positional address and --master remain for scripts written for releases up to 0.3.
 AsArgument = Annotated[
     str | None, typer.Argument(metavar="[ADDRESS]", help="The same as --connect.")
 ]
@@ -48,22 +50,25 @@ AsMaster = Annotated[
 
 
 def given_address(connect: str | None, other: str | None) -> str | None:
-    """Returns the address on the command line, where `other` is that of AsArgument or AsMaster.
-    Raises InvalidArgument.
+    """Returns the address given on the command line, or None. `other` is the positional address or
+    the value of --master. Raises InvalidArgument if the address is empty or the two differ.
     """
     if connect is not None and other is not None and connect != other:
         raise InvalidArgument(
             f"two addresses are given, {show(other)} and --connect {show(connect)}; give one"
         )
     given = other if connect is None else connect
-    if given is not None and not given.strip():  # A script's unset variable must choose no cluster.
+    # An empty address, such as a script's unset variable, must not select the default cluster.
+    if given is not None and not given.strip():
         raise InvalidArgument("the address is empty; give HOST:PORT, or leave it out")
     return given
 
 
 def store_address(connect: str | None, other: str | None = None, *, changes: bool = False) -> str:
-    """Returns the given address, else the variable's, else the local master's. A command that
-    `changes` the cluster says so when the variable has chosen it. Raises InvalidArgument.
+    """Returns the address from the command line, or KVSTORE_ADDRESS, or that of the local master.
+
+    Commands that modify the cluster pass `changes=True`, which prints a note if the address came
+    from the environment. Raises InvalidArgument.
     """
     if (given := given_address(connect, other)) is not None:
         return given

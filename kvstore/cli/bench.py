@@ -1,4 +1,4 @@
-"""`kvstore bench transfer`: options, and the table."""
+"""`kvstore bench transfer`: parses the options and prints the results table."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ bench_app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
 @bench_app.callback()
 def bench() -> None:
-    """Measure a store beside what this machine can do."""
+    """Measure a store's speed and compare it with the host's own limits."""
 
 
 @bench_app.command(name="transfer", short_help="Put and get throughput over each transport.")
@@ -72,9 +72,9 @@ def bench_transfer(
     token_file: TokenFile = None,
     as_json: Json = False,
 ) -> None:
-    """Put blocks into a store and get them back: in this process (local), and from a node
-    in another one over shared memory (shm), TCP, and UCX where it is installed. Without
-    --connect a node is started, and stopped at the end. Every byte that comes back is checked.
+    """Measure put and get throughput: within this process (local), and to a node in another process
+    over shared memory (shm), TCP, and UCX if installed. Without --connect, a temporary node is
+    started. Every byte read is verified.
 
     \b
     Examples:
@@ -84,10 +84,9 @@ def bench_transfer(
       kvstore bench transfer --total 1GiB --rounds 9 --json
       kvstore bench transfer --connect 10.0.0.5:7400 --token-file token
 
-    It shows beside them what the host did in the same run: memcpy of one thread, over the
-    same blocks, and a bare TCP stream over loopback. Shared machines vary a lot from run
-    to run; the ratios vary less. Exit code 1 means that bytes came back wrong; 2 that it
-    could not run as asked.
+    The same run measures two baselines: a single-threaded memcpy of the same blocks, and a bare TCP
+    stream over loopback. On shared machines the ratios to these vary less than the speeds. The exit
+    code is 1 if wrong bytes were read, and 2 if the benchmark could not run.
     """
     with exits(TOO_LARGE):
         options = BenchOptions(

@@ -1,4 +1,4 @@
-"""`kvstore conductor`: the scheduler before real engines, and its tools."""
+"""`kvstore conductor`: serves the cache-aware proxy for engines, and fits its cost model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
 PORT: Final = 8080
-DRAIN_S: Final = 60.0  # longer than most answers take
+DRAIN_S: Final = 60.0  # Most running responses finish within this shutdown grace period.
 OBJECTIVES: Final = Objectives()
 
 conductor_app = typer.Typer(
@@ -41,15 +41,15 @@ def fit_command(
     ] = A800_LLAMA_70B.name,
     name: Annotated[str, typer.Option(help="The name of the new cost model.")] = "mine",
 ) -> None:
-    """Fit the cost model to times measured on your own machines, and print it as JSON. How far off
-    it is goes to stderr; off by more than 25% in the median, it is refused. Each file needs 10
-    samples or more, with prompts of 3 lengths or more.
+    """Fit the cost model to timings from your own machines, and print it as JSON. The fitting error
+    goes to stderr, and a fit that is off by more than 25% in the median is rejected. Each file
+    needs 10 samples or more, with prompts of 3 lengths or more.
 
     \b
-    PREFILL.csv: tokens,cached_tokens,seconds     of one prompt alone on an instance
-    DECODE.csv:  requests,context_tokens,seconds  of one step; the tokens of all its requests
+    PREFILL.csv: tokens,cached_tokens,seconds     one prompt on an idle instance
+    DECODE.csv:  requests,context_tokens,seconds  one step; tokens of all requests
 
-    Files may be as spreadsheets save them: with semicolons or tabs, decimal commas, title rows.
+    Spreadsheet exports are accepted: semicolons or tabs, decimal commas, and title rows.
 
     \b
     Example:
@@ -188,11 +188,11 @@ def serve_command(
     ] = False,
     metrics: Metrics = None,
 ) -> None:
-    """Serve OpenAI's API in front of several engines: each request goes where its prefix is cached
-    and the queue is short. If an engine fails before the first token, the request fails over once.
-    With --prefill and --decode, one engine computes a prompt and another decodes; both need the
-    kvstore connector and the same store. In dns+http://NAME:PORT each address of NAME is an engine.
-    Ends on Ctrl-C or SIGTERM when running answers are whole; a second one cuts them.
+    """Serve the OpenAI API in front of several engines, routing each request by its cached prefix
+    and the engines' queues. If an engine fails before the first token, the request fails over once.
+    With --prefill and --decode, serving is disaggregated; both engines need the kvstore connector
+    and the same store. With dns+http://NAME:PORT, each address of NAME is an engine. Ctrl-C or
+    SIGTERM stops the proxy once running responses have finished; a second signal aborts them.
 
     \b
     Examples:
@@ -231,7 +231,7 @@ def serve_command(
 
 
 def _objectives(ttft_s: float | None, tbt_s: float | None) -> Objectives | None:
-    """None where neither is given."""
+    """Returns the latency objectives, or None if neither --ttft-s nor --tbt-s is given."""
     given = {"ttft_s": ttft_s, "tbt_s": tbt_s}
     known = {name: value for name, value in given.items() if value is not None}
     return Objectives(**known) if known else None

@@ -1,4 +1,4 @@
-"""`kvstore doctor --gpu`: the steps that qualify a host's GPUs, and each figure's target."""
+"""`kvstore doctor --gpu`: runs the GPU checks and compares each measurement with its target."""
 
 from __future__ import annotations
 
@@ -21,12 +21,14 @@ from kvstore.replay.processes import Child
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 _POOL_BYTES_MAX: Final = 16 * _GIB
-_RANK_BYTES_MIN: Final = 8 * _MIB  # That holds a block of each layout.
+# A rank needs this much memory to hold one block of any tested KV layout.
+_RANK_BYTES_MIN: Final = 8 * _MIB
 _RANK_BYTES_MAX: Final = _GIB
 _SHARE_OF_PLAIN_MIN: Final = 0.9
 _SLOWDOWN_PERCENT_MAX: Final = 5.0
 _PIN_S_PER_GIB_MAX: Final = 0.25
-_STALL_MS_MAX: Final = 10.0  # about one step of decoding
+# Pinning should delay a kernel launch by at most about one decode step.
+_STALL_MS_MAX: Final = 10.0
 _BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _PIN_ADVICE: Final = "Give the pool huge pages, or pin less of it with KVSTORE_GPU_PIN_MIB."
 _DRIVER_ADVICE: Final = "Look for Xid errors in dmesg, and reset the GPU or change the driver."
@@ -40,7 +42,9 @@ _WITHOUT: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Figure(Finding):
-    """A line that shows the worst GPU. The report has the value and the target of each."""
+    """A finding with a measurement. The printed line shows the worst GPU, and the JSON report has
+    the value and target of every GPU.
+    """
 
     unit: str = ""
     values: Sequence[float] = ()
@@ -48,7 +52,7 @@ class Figure(Finding):
 
 
 def at_most(about: str, values: list[float], target: float, unit: str, advice: str) -> Figure:
-    """Judges a cost."""
+    """Checks one value per GPU against an upper limit, and adds `advice` if any exceeds it."""
     worst = max(values)
     found = f"{worst:,.1f} {unit} on GPU {values.index(worst)}; target: at most {target:,.1f}"
     figure = Figure(about, "ok", found, "", unit, values, [target] * len(values))
@@ -56,7 +60,7 @@ def at_most(about: str, values: list[float], target: float, unit: str, advice: s
 
 
 def beside_plain(about: str, speeds: list[float], plain: list[float], advice: str) -> Figure:
-    """Judges a speed by that of a plain copy of pinned memory."""
+    """Checks that each GPU's transfer speed is close to that of a plain pinned-memory copy."""
     targets = [_SHARE_OF_PLAIN_MIN * each for each in plain]
     gpu = min(range(len(speeds)), key=lambda number: speeds[number] / plain[number])
     found = f"{speeds[gpu]:.1f} GB/s on GPU {gpu}; target: at least {targets[gpu]:.1f}"
@@ -68,7 +72,9 @@ def beside_plain(about: str, speeds: list[float], plain: list[float], advice: st
 def examine_gpus(
     dram_bytes: int | None, progress: Callable[[str], None]
 ) -> Generator[Finding, None, None]:
-    """A step that fails or hangs is the last. Raises InvalidArgument if the pool is too small."""
+    """Runs the GPU checks and yields their findings. After a step fails or hangs, only the link
+    checks still run. Raises InvalidArgument if the pool is too small.
+    """
     names, version, error = _core.devices()
     if not names:
         first = "Install NVIDIA's driver" if error else "Check CUDA_VISIBLE_DEVICES"
@@ -90,14 +96,16 @@ def examine_gpus(
 
 
 class _Steps:
-    """`name` is the step that runs, and `advice` says what to do if it fails."""
+    """Runs the GPU checks in order. `name` is the current step, and `advice` says what to do if
+    that step fails.
+    """
 
     def __init__(
         self, folder: Path, ranks: list[Child], planned_bytes: int, progress: Callable[[str], None]
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # An old pool may still be pinned beside the next, and the ranks' buffers are as large.
+        # Memory must suffice for three pools: this one, a still pinned old one, and rank buffers.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -141,7 +149,8 @@ class _Steps:
         with populated_node(self._folder, *flags):
             ask(self._ranks, "connect", address, "shm")
             yield from self._neighbours()
-            ask(self._ranks, "plain_speed", True)  # The links are read next, and must be awake.
+            # This copy wakes the PCIe links from power saving before their speed is checked.
+            ask(self._ranks, "plain_speed", True)
 
     def _abilities(self) -> Iterator[Finding]:
         settings = {k: v for k, v in os.environ.items() if k.startswith("KVSTORE_GPU")}
@@ -171,7 +180,8 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)  # Connecting takes its time too.
+        # The target is at least one second, because the measured time includes connecting.
+        most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
         advice = (
@@ -222,7 +232,9 @@ class _Steps:
 
 
 def _ability(about: str, whys: Sequence[str], advice: str) -> Finding:
-    """`whys` says for each GPU why it has failed, or is empty."""
+    """Combines per-GPU results into one finding. `whys` has each GPU's failure reason, or an empty
+    string if that GPU passed.
+    """
     if failed := [f"GPU {number}: {why}" for number, why in enumerate(whys) if why]:
         return Finding(about, "broken", "; ".join(failed), advice)
     return Finding(about, "ok", "no GPU has failed")

@@ -1,4 +1,4 @@
-"""The lines of `kvstore doctor --gpu` about what lies between the GPUs and the host's memory."""
+"""Checks what limits GPU transfers: PCIe links, the IOMMU, confidential computing and CPUs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from typing import Final
 from kvstore import _core
 from kvstore.cli.doctor_memory import Finding
 
-_GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}  # by GT/s
-_CHECKERS_MIN: Final = 5  # A core checks about 10 GB/s, and PCIe 5 carries 50.
+# This table maps a link speed in GT/s to its PCIe generation.
+_GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
+# A GPU needs five checksum threads: a core verifies about 10 GB/s, and PCIe 5 carries 50 GB/s.
+_CHECKERS_MIN: Final = 5
 
 
 def examine_links(bus_ids: Sequence[str], root: str = "") -> Iterator[Finding]:
-    """An idle GPU slows its link down, so call it after a transfer. Tests make up a `root`."""
+    """Checks the GPUs' PCIe links and related host settings. Call it right after a transfer,
+    because an idle GPU lowers its link speed. Tests pass a fake file system as `root`.
+    """
     devices = [Path(f"{root}/sys/bus/pci/devices/{bus_id}") for bus_id in bus_ids]
     for number, device in enumerate(devices):
         yield _link(f"GPU {number}'s link", device)
@@ -70,7 +74,8 @@ def _iommu(devices: Sequence[Path]) -> Finding:
 
 def _confidential_computing() -> Finding:
     about = "confidential computing"
-    state = (ctypes.c_uint * 3)()  # the environment, the feature, and the mode for developers
+    # NVML fills in three fields: the environment, whether the feature is on, and developer mode.
+    state = (ctypes.c_uint * 3)()
     try:
         nvml = ctypes.CDLL("libnvidia-ml.so.1")
         failure = nvml.nvmlInit_v2() or nvml.nvmlSystemGetConfComputeState(state)

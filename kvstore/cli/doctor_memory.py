@@ -1,4 +1,4 @@
-"""The lines of `kvstore doctor` about memory: how much there is, of which kind, and where."""
+"""The memory checks of `kvstore doctor`: capacity, page size, lock limit and NUMA layout."""
 
 from __future__ import annotations
 
@@ -12,21 +12,25 @@ from kvstore.config import size_text
 NO_LIMIT: Final = 2**64 - 1
 EXAMPLE_BYTES: Final = 100 << 30
 TIB: Final = 1 << 40
-SPARE_BYTES: Final = 64 << 20  # that a store leaves free at its start
+SPARE_BYTES: Final = 64 << 20  # A store leaves this much host memory free when it starts.
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One line. note: it works, and could be better, or is not there and need not be."""
+    """One line of the doctor's output. The state "note" marks something that works but could be
+    better, or an optional feature that is missing.
+    """
 
     about: str
     state: Literal["ok", "note", "broken"]
     found: str
-    advice: str = ""  # what it means and what to do
+    advice: str = ""  # The advice explains the finding and says what to do about it.
 
 
 def examine_memory(dram_bytes: int | None, ranks: int, root: str = "") -> Iterator[Finding]:
-    """For a pool of this size, if one is planned. Tests make up /proc and /sys below `root`."""
+    """Checks the host's memory for a pool of `dram_bytes`, or of an example size if that is None.
+    Tests put a fake /proc and /sys under `root`.
+    """
     host = _core.host_memory(root)
     in_huge_pages = host["huge_bytes"] >= (dram_bytes or EXAMPLE_BYTES)
     yield Finding("memory", "ok", host["words"])
@@ -57,7 +61,7 @@ def _sizing(
     host: _core.HostMemory, dram_bytes: int | None, ranks: int, in_huge_pages: bool
 ) -> Finding:
     pool = dram_bytes or EXAMPLE_BYTES
-    # Transparent huge pages count as small ones: the kernel may have none to give.
+    # Only reserved huge pages lower the estimate, because transparent ones are not guaranteed.
     tables = sizing.page_table_bytes(
         pool, sizing.HUGE_PAGE_BYTES if in_huge_pages else sizing.PAGE_BYTES
     )

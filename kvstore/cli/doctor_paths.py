@@ -1,4 +1,4 @@
-"""What `kvstore doctor` says of NICs: which are near each GPU, and which paths to a node work."""
+"""The network checks of `kvstore doctor`: the NICs near each GPU, and the paths to a node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NEAR: Final = {
 
 
 def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
-    """A row for each GPU, given by its PCI address, with the NICs in the order of their use."""
+    """Lists the NICs of each GPU in order of preference. `gpus` are PCI addresses."""
     for number, gpu in enumerate(gpus):
         groups = [f"{', '.join(nics)} {NEAR[near]}" for near, nics in _core.nics_near(gpu, root)]
         found = "; then ".join(groups) or "sysfs shows no physical NIC, so all paths count alike"
@@ -32,7 +32,9 @@ def nearest_nics(gpus: Sequence[str], root: str = "") -> Iterator[Finding]:
 
 
 def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
-    """Connects over each path of the node that is at one of these addresses, if it has several."""
+    """Tests each TCP path to a node that has several. `addresses` is a comma-separated list of that
+    node's addresses.
+    """
     try:
         with kvstore.connect(
             addresses, spec, token=secret or None, transport="tcp", timeout_s=PROBES_S / 2
@@ -43,7 +45,7 @@ def tried_paths(addresses: str, spec: kvstore.BlockSpec, secret: bytes) -> list[
 
 
 def tried_nics(address: str, spec: kvstore.BlockSpec, secret: bytes) -> list[Finding]:
-    """Connects to a node over UCX, by each RDMA NIC of this host."""
+    """Tests the UCX connection to a node through each RDMA NIC of this host."""
     try:
         with kvstore.connect(
             address, spec, token=secret or None, transport="ucx", timeout_s=PROBES_S

@@ -1,4 +1,4 @@
-"""`kvstore drain`: moving a node's blocks to the rest of its cluster."""
+"""`kvstore drain`: moves a node's blocks to the rest of its cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from kvstore.errors import InvalidArgument, NodeUnavailable
 
 TIMEOUT_NS: Final = 5 * 10**9
 POLL_S: Final = 0.2
-MASTER_AWAY_S: Final = 10.0  # A master that restarts takes the drain up again.
+# The command waits this long for a lost master, because a restarted master resumes the drain.
+MASTER_AWAY_S: Final = 10.0
 COUNT_S: Final = 600.0
 FAILURES: Final = {
     "no destination": "no other node of wire 2 answers and takes blocks; add one",
@@ -40,15 +41,17 @@ def drain_command(
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Move a node's blocks to the other nodes, the youngest first, before it is stopped. From now
-    on it gets no puts, and is read last.
+    """Move a node's blocks to the other nodes before stopping it, most recently used first. A
+    draining node receives no puts, and clients prefer other replicas for reads.
 
-    Each block is copied once. In a full cluster those are given up that are older than all others.
-    A drained node that stops removes the moved blocks from its SSD, and leaves the cluster unless
-    blocks are left there; then it counts as absent until --strike-off-s. Ctrl-C ends only the
-    progress bar. Only the node is asked, so KVSTORE_ADDRESS is not read.
-    Exit code 0: drained, or safe to stop; 1: --dry-run has found blocks that only this node has,
-    and that a drain would save; 2: it could not drain or count.
+    Each block is copied once. If the cluster is full, blocks older than everything on the other
+    nodes are not copied. When a drained node stops, it deletes the moved blocks from its SSD and
+    leaves the cluster. If blocks remain on its SSD, it instead counts as absent until
+    --strike-off-s. Ctrl-C stops only the progress bar. The command contacts only the node, so
+    KVSTORE_ADDRESS is not read.
+
+    The exit code is 0 if the node is drained or safe to stop, 1 if --dry-run found blocks that
+    would be lost without a drain, and 2 if the drain or the dry run failed.
 
     \b
     Examples:
@@ -88,7 +91,7 @@ def _are(blocks: int) -> str:
 
 
 def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
-    """Returns the exit code."""
+    """Prints which blocks would be lost if the node stopped now, and returns the exit code."""
     stage, found = _core.dry_run_at(node, token, "begin", TIMEOUT_NS)
     console = Console(stderr=True)
     with console.status("counting") if console.is_terminal else nullcontext():
@@ -120,11 +123,12 @@ def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
 
 
 def _follow(node: str, token: bytes) -> _core.DrainProgress:
-    """Begins the drain, and returns its progress once it has ended."""
+    """Starts the drain, shows a progress bar until it ends, and returns the final counts."""
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    gives_up = time.monotonic()  # A node that has never had a master says so at once.
+    # The deadline starts out expired, so that draining a node without a master fails at once.
+    gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)
         while progress[0] == "running" or (

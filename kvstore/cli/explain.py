@@ -1,4 +1,4 @@
-"""`kvstore explain`: why a cluster's matches miss, or why one prompt's prefix ends."""
+"""`kvstore explain`: shows why prefix matches miss, for a whole store or for one prompt."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ NAMESPACES_SHOWN: Final = 10
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
-    """Of the one whose curve has seen the most. Raises NodeUnavailable and NodeRefused."""
+    """Fetches hit statistics from each server, and returns those whose hit-ratio curve is based on
+    the most blocks. Raises NodeUnavailable or NodeRefused if every request fails.
+    """
     answers, reasons = [], []
     for server in [servers] if "/" in servers else servers.split(","):
         try:
@@ -97,8 +99,9 @@ def explain_command(
     token_file: ClusterToken = None,
     as_json: Json = False,
 ) -> None:
-    """Say why matches miss: the tokens by cause for each tenant and model, and where engines of one
-    model use different namespaces. With --tokens, say where one prompt's prefix ends, and why.
+    """Explain cache misses. For each tenant and model, show the missed tokens by cause, and warn if
+    engines of one model use different namespaces. With --tokens, show where one prompt's cached
+    prefix ends, and why.
 
     \b
     Examples:
@@ -159,7 +162,9 @@ def _read_tokens(path: Path) -> list[int]:
 def _explain(
     server: str, token: bytes, space: NamespaceDemand, ids: list[int], sizes: tuple[int, ...]
 ) -> Explanation | None:
-    """None if the namespace has a secret salt, or its record is not known."""
+    """Explains the prompt's best match among the tensor-parallel `sizes`. Returns None if the keys
+    cannot be computed, because the namespace's spec is unknown or has a secret salt.
+    """
     if not space.spec or "salt" in space.spec:
         return None
     if len(ids) < space.block_tokens:
@@ -188,7 +193,9 @@ def _title(space: NamespaceDemand) -> str:
 
 
 def split_warnings(demand: Demand) -> list[str]:
-    """A sentence for each namespace that shares nothing with its model's busiest."""
+    """Returns warnings about models whose engines use different namespaces and so share no blocks.
+    Each warning compares one namespace with the model's busiest.
+    """
     warnings = []
     for first, other in demand.split_models():
         fields = difference_text(differences(first.spec, other.spec))
@@ -201,7 +208,9 @@ def split_warnings(demand: Demand) -> list[str]:
 
 
 def headline_lines(demand: Demand) -> list[str]:
-    """What the store adds, and its hit ratio. REQUIRES: something was looked up."""
+    """Returns text lines with the sources of recent prompt tokens and the store's hit ratio.
+    REQUIRES: at least one token was looked up.
+    """
     recent, lines = demand.recent, []
     if recent.shares:
         tokens = sum(recent.prompt_tokens.values())
@@ -218,7 +227,7 @@ def headline_lines(demand: Demand) -> list[str]:
 
 
 def headline_fields(demand: Demand) -> dict[str, Any]:
-    """The same for --json."""
+    """Returns the hit ratio and the sources of recent prompt tokens, for --json output."""
     return {
         "hit_ratio": demand.hit_ratio,
         "hit_ratio_period_s": demand.period_s or None,
@@ -227,7 +236,9 @@ def headline_fields(demand: Demand) -> dict[str, Any]:
 
 
 def summary_lines(demand: Demand) -> list[str]:
-    """The headline, why the rest missed, and what twice the memory would give."""
+    """Returns text lines with the hit ratio, the causes of misses, and the expected gain from
+    doubling the memory.
+    """
     if not demand.tokens:
         return []
     lines = headline_lines(demand)
@@ -244,7 +255,7 @@ def summary_lines(demand: Demand) -> list[str]:
 
 
 def demand_fields(demand: Demand) -> dict[str, Any]:
-    """For --json."""
+    """Returns all hit statistics as a dict for --json output."""
     return {
         "hit_tokens": demand.hit_tokens,
         "missed_tokens": demand.missed_tokens,
@@ -267,7 +278,8 @@ def _print_demand(demand: Demand, as_json: bool) -> None:
         for justify in ("right", "right", "left", "left"):
             table.add_column(justify=justify)
         saved, found = saved_tokens([space]), space.hit_tokens
-        on_ssd = saved * found["ssd"] // max(1, sum(found.values()))  # Unread tokens have no tier.
+        # Failed reads are not counted per tier, so the SSD's part of the hits is prorated.
+        on_ssd = saved * found["ssd"] // max(1, sum(found.values()))
         rows = [(saved - on_ssd, "hit", "was in DRAM"), (on_ssd, "hit", "was on an SSD")]
         rows += [(count, cause, SENTENCES[cause]) for cause, count in misses_of(space)]
         for count, cause, words in rows:

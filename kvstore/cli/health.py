@@ -1,4 +1,4 @@
-"""Fetches the verdict on a store's health for `stat` and `doctor`."""
+"""Fetches a store's health report for `kvstore stat` and `kvstore doctor`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ _NOT_TOLD: Final = {"version": "", "unreachable": False, "disks_full": 0}
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """`nodes` and `sums` are those of `_core.nodes_at`. `servers` are the addresses that answer."""
+    """A store's health report. `nodes` and the cluster totals in `sums` come from `_core.nodes_at`.
+    `servers` lists the addresses that replied, separated by commas.
+    """
 
     problems: list[Problem]
     masters: list[MasterStanding]
@@ -33,19 +35,21 @@ class Health:
     servers: str
 
     def fields(self) -> dict[str, Any]:
-        """For --json."""
+        """Returns the health status and the problems as a dict for --json output."""
         return {"healthy": not self.problems, "problems": [asdict(each) for each in self.problems]}
 
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """A single node has no standing. It has no verdict either, nor has a master before 0.5."""
+    """One server's reply to a health query. `status` is set only for masters, and `report` only for
+    masters of release 0.5 or later.
+    """
 
     server: str
     version: str
     standing: MasterStanding | None = None
     verdict: Mapping[str, Any] | None = None
-    leader: str = ""  # as an older master names it
+    leader: str = ""  # Only masters older than 0.5 report the leader's name in this field.
 
     @property
     def authority(self) -> tuple[bool, ...]:
@@ -56,10 +60,12 @@ class _Answer:
 
 
 def health_at(servers: str, token: bytes) -> Health:
-    """The leader's verdict, and the masters that do not answer here. Raises KvstoreError if no
-    server answers."""
+    """Queries all servers and returns the store's health, preferring the leader's report. Masters
+    that do not reply are added as problems. Raises KvstoreError if no server replies.
+    """
     named = [servers] if "/" in servers else each_master(servers)
-    if len(named) == 1:  # In the main thread, Ctrl-C ends the wait.
+    # A single server is queried in the main thread, so that Ctrl-C can interrupt the wait.
+    if len(named) == 1:
         results = [_ask(named[0], token)]
     else:
         with ThreadPoolExecutor(len(named)) as threads:
@@ -91,7 +97,9 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """What a master says of itself. Its verdict, if it has one, leaves out a short stall."""
+    """Returns the problems of the replying master itself. Its own health report is used if there is
+    one, because that report ignores brief stalls.
+    """
     if (own := answer.standing) is None:
         return []
     found = diagnose([], [own]) if answer.verdict is None else _problems_in(answer.verdict)
@@ -99,7 +107,10 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 
 
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
-    """etcd and --connect may have two names for one master, so only the longer list counts."""
+    """Adds a problem for each master in `errors`, unless at least as many silent masters are
+    already listed. The two lists cannot simply be merged, because etcd and --connect may use
+    different names for the same master.
+    """
     silent = [each for each in problems if each.cause == "master_silent"]
     if len(errors) <= len(silent):
         return problems
@@ -117,7 +128,8 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         version = version_of_wire(wire)
         try:
             told = call(server, token, {"do": "health" if wire >= 5 else "list"})
-        except InvalidArgument:  # A node takes no calls, nor does a master of wire 1.
+        except InvalidArgument:
+            # Nodes, and masters with wire version 1, do not support admin calls.
             return _Answer(server, version)
     except KvstoreError as error:
         return error
@@ -136,5 +148,5 @@ def _masters_in(verdict: Mapping[str, Any]) -> list[MasterStanding]:
 
 
 def _known(kind: type[Problem | MasterStanding], told: Mapping[str, Any]) -> dict[str, Any]:
-    """A later master may tell more fields."""
+    """Keeps only the fields that the dataclass `kind` has, since a newer master may send more."""
     return {field.name: told[field.name] for field in fields(kind)}

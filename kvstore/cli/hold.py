@@ -1,4 +1,4 @@
-"""`kvstore hold`."""
+"""`kvstore hold`: keeps a node's DRAM pool alive during a warm restart."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def hold_command(
     log_format: LogFormat = "text",
     stop_on_eof: StopOnEof = False,
 ) -> None:
-    """Hold a node's pool while that node restarts, so that its DRAM stays.
+    """Hold a node's DRAM pool while the node restarts, so that its blocks survive.
 
-    Run one for each node, on its host and as its user, and leave it running at upgrades. Under
-    systemd none is needed: give the node --keep-pool systemd.
+    Run one holder per node, on the same host and as the same user, and leave it running during
+    upgrades. Under systemd no holder is needed: start the node with --keep-pool systemd.
 
     \b
     Example:

@@ -1,7 +1,8 @@
-"""The `kvstore` command: its subcommands, each from a module of this folder.
+"""Assembles the `kvstore` command from the subcommands in this package.
 
-Results go to stdout, everything else to stderr: progress, notes, errors.
-Exit codes: 0 done, 1 bytes came back wrong, 2 could not run as asked, 130 interrupted.
+Results go to stdout. Progress, notes and errors go to stderr. The exit code is 0 on success, 1 if a
+check failed (for example, wrong bytes were read), 2 if the command could not run, and 130 after
+Ctrl-C.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ from kvstore.cli.tenants import namespaces_app, tenants_app
 
 
 class NodeCommand(TyperCommand):
-    """Blames a wrong value on the variable or the file that it came from, not on its flag."""
+    """A command whose errors name the environment variable or config file that set a bad value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Only the error's hint differs."""
+        """Parses the arguments, and adds the source of an invalid value to the error message."""
         try:
             return super().parse_args(ctx, args)
         except typer.BadParameter as error:
@@ -121,11 +122,11 @@ def top(
       kvstore bench transfer                    put and get throughput
       kvstore doctor                            what works here, and what to fix
 
-    A command finds a running store by --connect ADDRESS. One that cannot work without a store
-    also reads KVSTORE_ADDRESS, as the engines do.
+    Use --connect ADDRESS to select a running store. Commands that need a store also read
+    KVSTORE_ADDRESS, as the engines do.
     """
 
 
 def main() -> None:
-    """Entry point of the `kvstore` command."""
+    """Runs the `kvstore` command."""
     app(prog_name="kvstore")

@@ -1,4 +1,4 @@
-"""`kvstore master`: serving a cluster's map and index."""
+"""`kvstore master`: parses the flags and runs a cluster's master."""
 
 from __future__ import annotations
 
@@ -125,9 +125,9 @@ def master_command(
         ),
     ] = None,
 ) -> None:
-    """Serve a cluster's node map and index. Clients use the cluster by its address:
-    kvstore.connect("127.0.0.1:7500", spec). Ends on Ctrl-C or SIGTERM. It holds no block: what
-    it forgets, the nodes report again.
+    """Serve a cluster's node map and block index until Ctrl-C or SIGTERM. Clients connect to the
+    cluster at the master's address: kvstore.connect("127.0.0.1:7500", spec). The master stores no
+    blocks, and rebuilds its index from the nodes' reports after a restart.
 
     \b
     Examples:
@@ -138,7 +138,8 @@ def master_command(
       kvstore master --etcd http://10.0.0.9:2379     on each of three hosts
     """
     with exits():
-        from kvstore.master.process import MasterOptions, run_master  # gRPC is for this alone
+        # The import is deferred so that other commands do not have to load gRPC.
+        from kvstore.master.process import MasterOptions, run_master
 
         options = MasterOptions(
             listen=tuple(listen),
@@ -166,7 +167,7 @@ def master_command(
 
 
 def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> EtcdUser | None:
-    """Without flags it is the user that etcdctl would take."""
+    """Returns the etcd credentials from the flags, or else from etcdctl's environment variables."""
     from kvstore.master.etcd_client import EtcdUser
 
     if name is None and password_file is None:

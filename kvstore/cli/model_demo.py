@@ -1,4 +1,4 @@
-"""`kvstore demo --model`: a real model's time to the first token, with and without the store."""
+"""`kvstore demo --model`: measures a real model's TTFT with and without the store."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ PROMPT_TOKENS: Final = 2000
 
 
 class DemoCommand(TyperCommand):
-    """Lets `--model` stand without a name, for which typer has no setting."""
+    """A command that accepts `--model` without a value, which typer does not support."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Puts the default model behind such a flag."""
+        """Fills in the default model where `--model` has no value, then parses the arguments."""
         words = [
             f"--model={DEFAULT_MODEL}" if word == "--model" and after.startswith("-") else word
             for word, after in zip(args, [*args[1:], "-"], strict=False)
@@ -33,7 +33,9 @@ class DemoCommand(TyperCommand):
 
 
 def model_demo(name: str, prompt_tokens: int, node: NodeAddress | None, *, as_json: bool) -> None:
-    """Raises InvalidArgument, and what `kvstore.connect` raises."""
+    """Asks a model the same questions with and without the store, and prints the TTFT of each.
+    Raises InvalidArgument and the errors of `kvstore.connect`.
+    """
     if missing := [each for each in ("torch", "transformers") if find_spec(each) is None]:
         raise InvalidArgument(
             f"--model needs {' and '.join(missing)}: pip install '.[transformers]' in a clone"
@@ -72,7 +74,7 @@ def model_demo(name: str, prompt_tokens: int, node: NodeAddress | None, *, as_js
 
 
 def _speedup(rows: list[dict[str, Any]]) -> float | None:
-    """The median over the questions that found most of their prompt."""
+    """Returns the median TTFT speedup of the prompts that were mostly cached, if there are any."""
     hits = [row for row in rows if 2 * row["cached_tokens"] > row["prompt_tokens"]]
     ratios = [float(row["ttft_without_s"] / row["ttft_with_s"]) for row in hits]
     return statistics.median(ratios) if ratios else None

@@ -23,8 +23,9 @@ def mooncake_command(
         bool, typer.Option("--path", help="Print the folder to put first in PYTHONPATH, and end.")
     ] = False,
 ) -> None:
-    """Run a program with kvstore as its `mooncake.store`. Give the program a kvstore master's or
-    node's address in place of Mooncake's master; nothing else changes, and nothing is installed.
+    """Run a program with kvstore in place of the `mooncake.store` module. Give the program the
+    address of a kvstore master or node instead of Mooncake's master. No other change or
+    installation is needed.
 
     \b
     Examples:
@@ -40,7 +41,7 @@ def mooncake_command(
             print(folder)
             return
         paths = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
-        # Else SGLang starts Mooncake's transfer engine for the store, which has no use for it.
+        # SGLang would otherwise start Mooncake's transfer engine, which kvstore does not use.
         environment = {"SGLANG_HICACHE_MOONCAKE_REUSE_TE": "0", **os.environ, "PYTHONPATH": paths}
         sys.stdout.flush()
         try:

@@ -1,7 +1,7 @@
-"""`kvstore node`: flags, and what its help teaches.
+"""The flags, config file and help text of `kvstore node`.
 
-An option is taken from its flag, else from KVSTORE_*, else from the file of --config, else it is
-the default of `StoreOptions` or `NodeOptions`.
+In order of precedence, an option comes from its flag, its KVSTORE_* variable, the --config file, or
+the default in `StoreOptions` or `NodeOptions`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MEMORY: Final = NODE.memory
 
 
 def read_config(context: typer.Context, path: Path | None) -> Path | None:
-    """The file's options become the defaults of the others."""
+    """Reads the --config file and makes its values the defaults of the other flags."""
     if path is not None:
         with exits():
             known = {str(each.name): each for each in context.command.params}
@@ -38,7 +38,9 @@ def read_config(context: typer.Context, path: Path | None) -> Path | None:
 
 
 def _options_in(path: Path, known: set[str]) -> dict[str, Any]:
-    """Names may be written as their flags are, and in any letter case."""
+    """Returns the options in the config file's [node] table. Option names are case-insensitive, and
+    may be spelled with hyphens like the flags.
+    """
     tables = read_toml(path)
     given: object = next(iter(tables.values()), {})
     if [plain_name(name) for name in tables] not in ([], ["node"]) or not isinstance(given, dict):
@@ -57,7 +59,9 @@ def _options_in(path: Path, known: set[str]) -> dict[str, Any]:
 
 
 def _as_flag(path: Path, name: str, value: object, flag: Any) -> str | list[str]:
-    """The value as it would be typed, so that it is checked like its flag. 4.0 counts as 4."""
+    """Converts a config file value to command-line text, so that it is validated like the flag. A
+    whole float such as 4.0 becomes "4".
+    """
     texts = []
     for each in value if flag.multiple and isinstance(value, list) else [value]:
         if not isinstance(each, str | int | float):

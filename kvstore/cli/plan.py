@@ -1,4 +1,6 @@
-"""`kvstore plan` and `kvstore trace record`: how much memory to buy, and the traffic to ask by."""
+"""`kvstore plan` estimates how much memory pays off, and `kvstore trace record` records traffic to
+base that estimate on.
+"""
 
 from __future__ import annotations
 
@@ -114,9 +116,9 @@ def plan_command(
         ),
     ] = None,
 ) -> None:
-    """Show what the store adds to the engines' own caches at each size, from a running cluster
-    or a trace. With your prices and prefill speed it names the cheapest size. With a trace,
-    KVSTORE_ADDRESS is not read.
+    """Estimate, for a range of store sizes, how many hits the store adds to the engines' own
+    caches. The traffic comes from a running cluster or a trace. Given prices and a prefill speed,
+    also find the cheapest size. With a trace, KVSTORE_ADDRESS is not read.
 
     \b
     Examples:
@@ -173,7 +175,8 @@ def plan_command(
         return
     if demand:
         print(*headline_lines(demand), sep="\n")
-    if demand is None or plan.hourly_tokens is not None:  # A trace's hits are no forecast.
+    # A trace always gets a table; a running store needs enough traffic for a forecast first.
+    if demand is None or plan.hourly_tokens is not None:
         _print(plan, costs, cheapest)
         if plan.includes_engine_hits:
             why = "not all report them" if demand else "--engine-cache SIZE takes them out"
@@ -366,8 +369,9 @@ def record_command(
     token_file: ClusterToken = None,
     force: Annotated[bool, typer.Option("--force", help="Replace a file that exists.")] = False,
 ) -> None:
-    """Write the prefix matches of a running store as a trace: their times and lengths, and which
-    prefixes they share. It has no tokens, keys or names, and its output lengths are 0.
+    """Record the prefix matches of a running store as a trace: their times, their lengths, and
+    which prefixes they share. The trace contains no tokens, keys or names, and its output lengths
+    are 0.
 
     \b
     Example:
@@ -396,7 +400,9 @@ def record_command(
 
 
 def _at_least_one(recording: Recording) -> Iterator[Request]:
-    """An empty file is no trace, and must not replace one."""
+    """Yields the recorded requests. Raises InvalidArgument if there are none, so that an empty
+    recording never overwrites an existing trace.
+    """
     request = None
     for request in recording:
         yield request

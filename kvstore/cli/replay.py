@@ -1,4 +1,4 @@
-"""`kvstore demo`, `kvstore replay` and `kvstore trace`."""
+"""Implements `kvstore demo`, `kvstore replay`, `kvstore trace make` and `kvstore trace stat`."""
 
 from __future__ import annotations
 
@@ -128,9 +128,9 @@ def demo_command(
         int, typer.Option(min=200, metavar="N", help="With --model, the length of that text.")
     ] = PROMPT_TOKENS,
 ) -> None:
-    """Replay a synthetic trace, twice: with memory for everything, then with little; or over a
-    cluster, where one node is killed half-way and its replicas are restored.
-    Every byte read is checked.
+    """Replay a synthetic trace twice: first with memory for all blocks, then with a small pool.
+    With --nodes, the second run instead kills a node halfway through, and the cluster restores its
+    replicas. Every byte read is verified.
 
     \b
     Examples:
@@ -220,8 +220,8 @@ def replay_command(
     model: TokenizerModel = None,
     as_json: Json = False,
 ) -> None:
-    """Replay a trace or a log of requests, one put per request after one prefix match and
-    read. Every byte read is checked.
+    """Replay a trace or a request log. Each request does one prefix match, one get and one put.
+    Every byte read is verified.
 
     \b
     Examples:
@@ -234,7 +234,7 @@ def replay_command(
       kvstore replay my.jsonl.gz --speed 60     an hour of trace in a minute
       KVSTORE_TRACES=/data/traces kvstore replay conversation_trace.jsonl.gz
 
-    Exit code 1 means that bytes came back wrong; 2 that it could not run as asked.
+    The exit code is 1 if wrong bytes were read, and 2 if the replay could not run.
     """
     with exits(TOO_LARGE):
         node = _node(connect, token_file)
@@ -275,8 +275,9 @@ def trace_make(
     turns: Annotated[float, typer.Option(help="Mean turns of a chat.")] = Workload().turns,
     force: Annotated[bool, typer.Option("--force", help="Overwrite a file.")] = False,
 ) -> None:
-    """Write a synthetic trace: growing chats behind shared system prompts, and tool calls with
-    long shared prompts, arriving as a Poisson process. The same options give the same file.
+    """Write a synthetic trace of multi-turn chats with shared system prompts, and of tool calls
+    with long shared prompts. Requests arrive as a Poisson process. The same options produce the
+    same file.
 
     \b
     Examples:
@@ -303,7 +304,7 @@ def trace_stat(
     model: TokenizerModel = None,
     as_json: Json = False,
 ) -> None:
-    """Count a trace without replaying it.
+    """Show a trace's request, token and block counts without replaying it.
 
     \b
     Example:
@@ -327,7 +328,9 @@ def trace_stat(
 def _replay(
     trace: Sequence[Request], options: ReplayOptions, node: NodeAddress | None
 ) -> ReplayReport:
-    """By one client in this process, unless there are several, or a node is named."""
+    """Replays the trace with a progress bar. One client with an embedded store runs in this
+    process; any other setup uses child processes.
+    """
     title = _title(options.capacity_blocks, options.kill_node, node)
     with progress_bar(title, len(trace)) as advance:
         if options.clients == options.nodes == 1 and node is None:

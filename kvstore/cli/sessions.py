@@ -1,4 +1,4 @@
-"""`kvstore sessions`: who is connected to a node, or to a cluster's masters and nodes."""
+"""`kvstore sessions`: lists the clients of a node, or of a cluster's masters and nodes."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def sessions_command(
     token_file: ClusterToken = None,
     as_json: Json = False,
 ) -> None:
-    """List the clients' sessions at a node, or at a cluster's masters and at all its nodes.
+    """List the client sessions of one node, or of all masters and nodes of a cluster.
 
-    Exit code 2 names each server whose sessions are missing.
+    If a server's sessions cannot all be listed, that server is named and the exit code is 2.
 
     \b
     Examples:
@@ -49,7 +49,7 @@ def sessions_command(
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
-        # A node that is asked directly describes itself, without a number.
+        # A node that is queried directly lists itself with number 0, and must not be asked twice.
         members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:
@@ -69,7 +69,7 @@ def sessions_command(
 
 
 def _sessions_at(server: str, paths: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
-    """Returns those of clients, the oldest first, and why some are missing."""
+    """Returns a server's client sessions, oldest first, and an error text if some are missing."""
     try:
         sessions, whole = _core.sessions_at(paths, token, TIMEOUT_NS)
     except KvstoreError as error:

@@ -1,6 +1,6 @@
-"""What the commands share: exit codes, notes, sizes, options that several have, the bar.
+"""Exit codes, options and output functions that several commands share.
 
-Results go to stdout, everything else to stderr: progress, notes, errors.
+Results go to stdout. Progress, notes and errors go to stderr.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EXIT_INTERRUPTED: Final = 130
 
 
 def parse_size(text: str | int) -> int:
-    """A size given as an option."""
+    """Parses a size option such as "64KiB" into bytes. Raises typer.BadParameter."""
     try:
         return parse_bytes(text, "SIZE")
     except InvalidArgument as error:
@@ -92,11 +92,11 @@ StopOnEof = Annotated[
 
 @contextmanager
 def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
-    """Turns what a command raises into one line on stderr and an exit code. SIGTERM ends it as an
-    interrupt does: what it started and wrote for itself is cleared away.
+    """Turns a command's errors into a message on stderr and an exit code. SIGTERM unwinds the stack
+    like Ctrl-C, so that child processes and temporary files are cleaned up.
 
-    `too_large`: what to do where memory does not suffice. With `as_json`, an error is also the
-    one object on stdout.
+    `too_large` is advice to print when memory runs out. With `as_json`, the error is also printed
+    to stdout as JSON.
     """
     before = signal.signal(signal.SIGTERM, _end)
     try:
@@ -105,7 +105,8 @@ def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
         note("kvstore: interrupted")
         raise typer.Exit(EXIT_INTERRUPTED) from None
     except (NotEnoughMemory, MemoryError) as error:
-        traceback.clear_frames(error.__traceback__)  # Their variables hold the memory.
+        # Clearing the traceback's local variables frees memory for printing the error.
+        traceback.clear_frames(error.__traceback__)
         why = str(error) if isinstance(error, NotEnoughMemory) else OUT_OF_MEMORY
         note(f"kvstore: error: {why}" + (f"\n{too_large}" if too_large else ""))
         if as_json:
@@ -121,23 +122,25 @@ def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
 
 
 def _end(number: int, _frame: object) -> None:
-    signal.signal(number, signal.SIG_IGN)  # a second one would cut the clearing short
+    signal.signal(number, signal.SIG_IGN)  # A second SIGTERM must not interrupt the cleanup.
     raise SystemExit(128 + number)
 
 
 def token_file_for(connect: str | None, given: Path | None) -> Path | None:
-    """The file of --token-file. The environment's counts only with --connect."""
+    """Returns --token-file, falling back to KVSTORE_TOKEN_FILE only if --connect is given."""
     named = os.environ.get("KVSTORE_TOKEN_FILE")
     return Path(named) if given is None and connect is not None and named else given
 
 
 def counted(number: int, one: str, several: str = "") -> str:
-    """For example "1 block", "2 blocks", or with `several` "2 blocks are"."""
+    """Formats a count with its noun, as in "1 block" or "2 blocks". `several` overrides the default
+    plural.
+    """
     return f"{number:,} {one if number == 1 else several or one + 's'}"
 
 
 def find_trace(trace: str | None, folder: Path | None) -> Path:
-    """The file that TRACE and --trace mean. Raises InvalidArgument."""
+    """Resolves the TRACE argument and the --trace option to a file. Raises InvalidArgument."""
     if trace is not None:
         for path in (Path(trace), *([folder / trace] if folder else [])):
             if path.is_file():
@@ -167,7 +170,7 @@ def find_trace(trace: str | None, folder: Path | None) -> Path:
 
 
 def print_table(table: RenderableType) -> None:
-    """Into a pipe or file a table is as wide as it needs, so that grep finds whole words."""
+    """Prints a table. Output to a pipe or file is extra wide, so that grep finds unbroken words."""
     console = Console()
     if not console.is_terminal and "COLUMNS" not in os.environ:
         console.width = PIPE_COLUMNS
@@ -176,7 +179,7 @@ def print_table(table: RenderableType) -> None:
 
 @contextmanager
 def progress_bar(title: str, total: int) -> Iterator[Callable[[], None]]:
-    """A bar on a terminal, nothing elsewhere; what is called after each of `total` steps."""
+    """Shows a progress bar if stderr is a terminal. Yields a function to call after each step."""
     console = Console(stderr=True)
     columns = (
         TextColumn("{task.description:<14}"),
@@ -190,17 +193,17 @@ def progress_bar(title: str, total: int) -> Iterator[Callable[[], None]]:
 
 
 def note(text: str) -> None:
-    """A line for people, beside the results."""
+    """Prints a message for the user to stderr, which keeps stdout free for results."""
     print(text, file=sys.stderr, flush=True)
 
 
 def print_json(value: dict[str, Any]) -> None:
-    """The one object of --json."""
+    """Prints a command's --json result to stdout on one line."""
     print(json.dumps(value))
 
 
 def times_text(times: Percentiles) -> str:
-    """Of calls, in microseconds: p50 / p90 / p99."""
+    """Formats call latencies as "p50 / p90 / p99", in microseconds."""
     if times.count == 0:
         return "none"
     return f"{times.p50_us:,.0f} / {times.p90_us:,.0f} / {times.p99_us:,.0f}"

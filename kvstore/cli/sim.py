@@ -1,4 +1,4 @@
-"""`kvstore sim`: what a simulated cache or cluster does with a trace."""
+"""`kvstore sim`: runs traces through simulated caches and clusters."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ from kvstore.sim.live import Compared, LiveOptions, compare
 from kvstore.sim.paper import caveats, draw, row_of, tally, verdict, write_report
 
 LIVE: Final = LiveOptions()
-SHARES: Final = (2, 5, 10, 30, 100)  # of a trace's distinct blocks: a half, a fifth, ...
+# The default cache sizes are the trace's number of distinct blocks divided by each of these.
+SHARES: Final = (2, 5, 10, 30, 100)
 
 sim_app = typer.Typer(
     help="Simulate caches and clusters.", no_args_is_help=True, rich_markup_mode=None
@@ -79,19 +80,19 @@ def cache_command(
     model: TokenizerModel = None,
     as_json: Json = False,
 ) -> None:
-    """Show which share of a trace's blocks a cache would have, by policy and capacity. The cache
-    starts empty. A block is 512 tokens in Mooncake's traces: 64 MiB where a model keeps 128 KiB
-    for each.
+    """Simulate a cache's block hit ratio on a trace, for each eviction policy and capacity. The
+    cache starts empty. A block is 512 tokens in Mooncake's traces, which is 64 MiB for a model with
+    128 KiB of KV per token.
 
     \b
     Policies, by what they evict first:
-      lru           the least recently used
-      2q            what was not asked for again
-      lfu           what was used least often
-      length_aware  as lfu, but blocks late in a prompt count as older
-      adaptive      the tail of the prompt that promises the fewest hits
-      optimum       what is needed again the latest: nothing can do better
-      ..._plain     as papers have it: a block may go before those after it
+      lru           the least recently used block
+      2q            blocks that were never reused
+      lfu           the least frequently used block
+      length_aware  like lfu, but blocks late in a prompt count as older
+      adaptive      the suffix of the prompt with the fewest expected hits
+      optimum       the block whose next use is farthest away (an upper bound)
+      ..._plain     textbook variants: may evict a prefix before its suffix
 
     \b
     Examples:
@@ -136,7 +137,7 @@ def cache_command(
 
 
 def _draw_ratios(file: Path, title: str, ratios: list[HitRatio]) -> None:
-    """Bars of each policy, by capacity."""
+    """Writes an SVG bar chart of each policy's hit ratio, grouped by capacity."""
     capacities = list(dict.fromkeys(ratio.capacity_blocks for ratio in ratios))
     series = [
         Series(name=policy, paper=(), ours=[f"{policy}/{capacity}" for capacity in capacities])
@@ -168,8 +169,9 @@ def paper_command(
     ] = Path("docs"),
     as_json: Json = False,
 ) -> None:
-    """Repeat the experiments of Mooncake's papers on a simulated cluster, and say what holds.
-    Run it in the root of a clone: there are the experiments, and docs/paper.md is written.
+    """Repeat the experiments of Mooncake's papers on a simulated cluster, and report which results
+    are reproduced. Run this in the repository root: it reads bench/experiments and writes
+    docs/paper.md.
 
     \b
     Examples:
@@ -231,9 +233,9 @@ def live_command(
     speed: Annotated[float, typer.Option(help="The speed-up over simulated time.")] = LIVE.speed,
     as_json: Json = False,
 ) -> None:
-    """Route synthetic traces by three policies to emulated engines, and compare the mean TTFT
-    with the simulator's. Engines are processes that sleep as the cost model says; the
-    blocks are real and move through a real node beside each of them.
+    """Route synthetic traces to emulated engines under three routing policies, and compare the
+    measured mean TTFT with the simulator's. Each engine is a process that sleeps for the time that
+    the cost model predicts, and moves real blocks through its own node.
 
     \b
     Example:
@@ -264,7 +266,7 @@ def live_command(
 
 
 def _live_row(runs: list[Compared]) -> tuple[str, ...]:
-    """Means over the seeds."""
+    """Returns the table cells for one routing policy, averaged over the seeds."""
     measured_s = fmean(each.measured_s for each in runs)
     simulated_s = fmean(each.simulated_s for each in runs)
     return (

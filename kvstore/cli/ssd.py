@@ -1,4 +1,4 @@
-"""`kvstore ssd`: what stands in the folders of an SSD tier."""
+"""`kvstore ssd`: inspects the folders of an SSD tier."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ssd_app = typer.Typer(help="Look into the SSD tier.", no_args_is_help=True, rich
 
 @ssd_app.callback()
 def ssd() -> None:
-    """Look into the SSD tier."""
+    """Inspect the SSD tier."""
 
 
 @ssd_app.command()
@@ -31,8 +31,8 @@ def inspect(
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="One --ssd of a node.")],
     as_json: Json = False,
 ) -> None:
-    """Show what a node's journal says is on one disk, also while the node runs. What came in the
-    last moments is not written yet.
+    """Show the contents of one disk according to its journal. This also works while the node runs,
+    but the newest blocks may not be in the journal yet.
     """
     with exits():
         if not (folder / "journal").is_dir():
@@ -57,7 +57,9 @@ def inspect(
 
 
 def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
-    """Blocks that a restart would find, if it accepts the journal."""
+    """Counts, per namespace, the blocks that a restarting node would restore from this journal,
+    assuming that the node accepts the journal.
+    """
     blocks: Counter[str] = Counter()
     payload: Counter[str] = Counter()
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}

@@ -1,4 +1,4 @@
-"""`kvstore stat`: whether a store is healthy, what it adds, and its daemons and tenants."""
+"""`kvstore stat`: shows a store's health, hit statistics, daemons and tenants."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def stat_command(
         ),
     ] = False,
 ) -> None:
-    """Show whether a cluster or a node is healthy, what it adds to the engines' own caches, and
-    its usage.
+    """Show the health and usage of a cluster or a node, and how many hits it adds to the engines'
+    own caches.
 
     \b
     Examples:
@@ -97,7 +97,7 @@ def _look(address: str, token: bytes) -> _Look:
         ) from None
     try:
         demand = demand_at(health.servers, token)
-    except NodeRefused:  # It is older than 0.3.
+    except NodeRefused:  # Servers older than 0.3 have no hit statistics.
         demand = None
     tenants = call(health.servers, token, {"do": "list"})["tenants"] if health.masters else []
     return _Look(health, demand, tenants)
@@ -134,7 +134,7 @@ def _fields(look: _Look) -> dict[str, Any]:
 
 
 def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
-    """A server before 0.3 counts only the blocks that it was asked for, and found."""
+    """Computes the hit ratio from block counts, which are all that a server before 0.3 reports."""
     ratio = sums["hits"] / sums["requested"] if sums["requested"] else None
     return {"hit_ratio": ratio, "hit_ratio_period_s": None, "recent": None}
 
@@ -167,7 +167,9 @@ def _parts(look: _Look, before: dict[str, int] | None) -> Iterator[RenderableTyp
 
 
 def _nodes_table(nodes: list[dict[str, Any]], before: dict[str, int] | None) -> Table:
-    """`before` has the blocks that each node had been asked for a second ago."""
+    """Builds the table of nodes. With --watch, `before` has each node's count of requested blocks
+    from one second ago, which is used to show a rate.
+    """
     table = Table("node", box=None, padding=(0, 1, 0, 0))
     table.add_column("address", min_width=max(len(node["address"]) for node in nodes), no_wrap=True)
     for title in ("used", "of", "blocks", "SSD", "evicts at", *(["asked/s"] if before else [])):
@@ -207,7 +209,9 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
 
 
 def _age_text(node: dict[str, Any]) -> str:
-    """The eviction age. A full node has a little free space at times, which is no room."""
+    """Formats a node's eviction age, or returns "has room" if over 5% of its pool is free. The
+    threshold is needed because even a full node has a little free space at times.
+    """
     if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
         return ""
     has_room = node["free_bytes"] > node["capacity_bytes"] // 20

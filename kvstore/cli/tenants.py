@@ -1,4 +1,4 @@
-"""`kvstore tenants` and `kvstore namespaces`: who uses a cluster, and what each may use."""
+"""`kvstore tenants` and `kvstore namespaces`: manage tokens, quotas and namespaces."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-BARE_BYTES_MIN: Final = 4096  # A smaller number has more likely lost its unit.
+# A quota below this number must have a unit, because the user has probably forgotten one.
+BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
 tenants_app = typer.Typer(
@@ -39,7 +40,7 @@ namespaces_app = typer.Typer(
 
 
 def call(masters: str, token: bytes, request: Mapping[str, Any], timeout_s: int = ASK_S) -> Any:
-    """The answer of the first master that has one."""
+    """Sends an admin request to the comma-separated `masters`, and returns the first answer."""
 
     def ask(master: str) -> Any:
         answer = json.loads(
@@ -55,11 +56,14 @@ def call(masters: str, token: bytes, request: Mapping[str, Any], timeout_s: int 
 
 
 def each_master(masters: str) -> list[str]:
-    """The addresses of a list. A name with several addresses stands for as many masters."""
+    """Splits a comma-separated list of masters. A DNS name with several IP addresses expands to one
+    master per address.
+    """
     each: list[str] = []
     for master in (one.strip() for one in masters.split(",")):
         found = []
-        with suppress(OSError, UnicodeError, InvalidArgument):  # A call to it says what is wrong.
+        # An address that does not resolve is kept, so that the later request reports the error.
+        with suppress(OSError, UnicodeError, InvalidArgument):
             host, port = split_address(master, "master")
             ips = sorted({str(at[0]) for *_, at in socket.getaddrinfo(host, port)})
             found = [f"{ip}:{port}" for ip in ips if ":" not in ip]
@@ -75,7 +79,7 @@ def list_tenants(
     token_file: ClusterToken = None,
     as_json: Json = False,
 ) -> None:
-    """Show what each tenant uses of its quotas, and its hit ratio."""
+    """Show each tenant's usage, quotas and hit ratio."""
     with exits(as_json=as_json):
         master = store_address(connect, master)
         tenants = call(master, parse_token(token_file), {"do": "list"})["tenants"]
@@ -98,8 +102,9 @@ def token(
     ] = None,
     master: AsMaster = None,
 ) -> None:
-    """Print a token that opens only this tenant's namespaces. It follows from the cluster's token,
-    so masters and nodes accept it at once. After a revocation it needs --connect.
+    """Print a token that gives access only to this tenant's namespaces. It is derived from the
+    cluster's token, so masters and nodes accept it at once. If the tenant's token was ever revoked,
+    pass --connect to get the current one.
 
     \b
     Example:
@@ -114,7 +119,8 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        if master is None and sys.stderr.isatty():  # A script may take both streams for the token.
+        # The hint is for terminals only, since a script may capture stderr along with the token.
+        if master is None and sys.stderr.isatty():
             note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 
 
@@ -125,10 +131,10 @@ def revoke(
     master: AsMaster = None,
     token_file: ClusterToken = None,
 ) -> None:
-    """Revoke a tenant's token at all masters and nodes, and close its connections. Its blocks
-    stay. The master needs --state or --etcd to keep the revocation.
+    """Revoke a tenant's token on all masters and nodes, and close the tenant's connections. Its
+    blocks are kept. The master needs --state or --etcd to store the revocation.
 
-    Exit code 2 names each node or master that has not taken it.
+    If a node or master does not confirm the revocation, it is named and the exit code is 2.
 
     \b
     Example:
@@ -175,8 +181,8 @@ def quota(
     master: AsMaster = None,
     token_file: ClusterToken = None,
 ) -> None:
-    """Set a tenant's quotas in the whole cluster; every replica counts. The master needs --state
-    or --etcd to keep them.
+    """Set a tenant's cluster-wide quotas. Every replica counts towards them. The master needs
+    --state or --etcd to store quotas.
 
     \b
     Examples:
@@ -213,7 +219,9 @@ def list_namespaces(
     token_file: ClusterToken = None,
     as_json: Json = False,
 ) -> None:
-    """Show each namespace's tenant, model, use and hit ratio. A tenant's token shows its own."""
+    """Show each namespace's tenant, model, usage and hit ratio. With a tenant's token, only that
+    tenant's namespaces are listed.
+    """
     with exits(as_json=as_json):
         master = store_address(connect, master)
         spaces = call(master, parse_token(token_file), {"do": "list"})["namespaces"]
@@ -245,8 +253,9 @@ def clear(
     master: AsMaster = None,
     token_file: ClusterToken = None,
 ) -> None:
-    """Remove all blocks of namespaces from every node, pinned ones too. A node that is away clears
-    when it is back. If clients may still read the blocks at a node, the exit code is 2.
+    """Remove all blocks of the selected namespaces from every node, including pinned blocks. An
+    offline node removes them when it returns. The exit code is 2 if clients may still read the
+    blocks from some node.
 
     \b
     Examples:
@@ -297,7 +306,9 @@ def clear(
 
 
 def _unheard(master: str, secret: bytes) -> list[str]:
-    """The members whose namespaces the master does not know. One before 0.5 names none."""
+    """Returns the nodes that have not reported since the master started, so that their namespaces
+    are unknown. The list is empty if the master is older than 0.5.
+    """
     try:
         return list(call(master, secret, {"do": "unheard"})["nodes"])
     except InvalidArgument:
@@ -305,7 +316,9 @@ def _unheard(master: str, secret: bytes) -> list[str]:
 
 
 def _is_down(node: str) -> bool:
-    """Whether nobody listens at its address, which tells a dead node from a silent one."""
+    """Returns whether the node's port refuses connections, which shows that the node is dead and
+    not just unresponsive.
+    """
     try:
         socket.create_connection(split_address(node, "node"), ASK_S).close()
     except (OSError, UnicodeError, InvalidArgument) as error:
@@ -314,7 +327,7 @@ def _is_down(node: str) -> bool:
 
 
 def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:
-    """A row for each tenant, as a master lists them."""
+    """Builds a table with each tenant's usage, quotas and hit ratio."""
     table = table_of(("tenant",), ("DRAM", "SSD", "pinned", "hits"))
     for each in tenants:
         uses = (
@@ -326,7 +339,7 @@ def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:
 
 
 def table_of(names: Iterable[str], numbers: Iterable[str]) -> Table:
-    """An empty table whose columns of names come before those of numbers."""
+    """Returns an empty table with left-aligned `names` columns, then right-aligned `numbers`."""
     table = Table(box=None)
     for title in names:
         table.add_column(title, overflow="fold", min_width=ID_SHOWN if title == "id" else None)
@@ -336,11 +349,11 @@ def table_of(names: Iterable[str], numbers: Iterable[str]) -> Table:
 
 
 def plain(name: str) -> Text:
-    """A user's name is neither markup nor a terminal's escape."""
+    """Wraps a user-supplied name so that it cannot act as rich markup or a terminal escape."""
     return Text(name if name.isprintable() else repr(name))
 
 
 def _hit_ratio(counts: Mapping[str, Any]) -> str:
-    """A master before 0.4 tells only the blocks that it was asked for, and found."""
+    """Formats a hit ratio. For a master older than 0.4, it is computed from block counts."""
     older = counts["hits"] / counts["requested"] if counts["requested"] else None
     return "" if (ratio := counts.get("hit_ratio", older)) is None else f"{ratio:.1%}"

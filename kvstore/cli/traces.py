@@ -1,4 +1,4 @@
-"""What the commands that read a trace share: the reader's flags, its bar and its notes."""
+"""Flags and functions that are shared by the commands that read a trace."""
 
 from __future__ import annotations
 
@@ -52,19 +52,19 @@ TokenizerModel = Annotated[
 def open_trace(
     path: Path, block_tokens: int | None, unit: str | None, rate: float | None, model: str | None
 ) -> Trace:
-    """Reads the file with a progress bar. Raises InvalidArgument."""
+    """Reads a trace file while showing a progress bar. Raises InvalidArgument."""
     files = None if model is None else ModelFiles(model)
     options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
     with progress_bar("reading, %", PROGRESS_STEPS) as advance, suppress(MemoryError):
         return load_trace(path, options, advance, compact=True)
-    # Only here have the rows been freed, which leaves memory for a message.
+    # The MemoryError is reported outside the `with`, once the partly read trace has been freed.
     raise InvalidArgument(
         f"{path}: memory has run out while reading it; give this process more, or a part of it"
     )
 
 
 def note_found(path: Path, trace: Trace) -> None:
-    """Says how the file was read, and what had to be assumed."""
+    """Prints the detected format of a trace, and the reader's warnings, to stderr."""
     note(f"{path}: {trace.found}")
     for words in trace.warnings:
         note(f"warning: {words}")
