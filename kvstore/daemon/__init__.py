@@ -1,1 +1,1 @@
-"""What the programs share to tell their operators: the log, metrics, charts and systemd."""
+"""Monitoring code that the daemons share: logging, metrics, health, charts and systemd."""

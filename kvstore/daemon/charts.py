@@ -1,4 +1,4 @@
-"""Line and bar charts, as SVG without scripts or outside resources. All text is escaped."""
+"""Draws line and bar charts as SVG without scripts or external resources. All text is escaped."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from typing import Final
 
 SMALL, LARGE = (520, 190), (680, 300)
 LEFT, RIGHT, TOP, BOTTOM = 72, 34, 14, 24
-LEGEND = 24  # the height of the row of names
+LEGEND = 24  # The legend row is this many pixels high.
 COLORS: Final = ("#1f6feb", "#c2570c", "#2ca02c", "#9467bd", "#d62728", "#8c564b")
 Point = tuple[float, float]
 
 
 @dataclass(frozen=True, slots=True)
 class Axis:
-    """It spans from its first tick to its last. With `bars`, each tick has a group of them."""
+    """A chart axis that spans from its first tick to its last. With `bars`, each tick is the center
+    of a group of bars.
+    """
 
     ticks: Sequence[float]
     label: Callable[[float], str]
@@ -26,7 +28,7 @@ class Axis:
     bars: bool = False
 
     def share(self, value: float) -> float:
-        """Where the value lies on it, from 0 to 1."""
+        """Returns the position of `value` along the axis, from 0 to 1."""
         if self.bars:
             return (value + 0.5) / len(self.ticks)
         scale = math.log if self.logarithmic else float
@@ -38,14 +40,14 @@ RATIO: Final = Axis((0, 0.25, 0.5, 0.75, 1), lambda ratio: f"{ratio:.0%}")
 
 
 def from_zero(most: float, label: Callable[[float], str], base: int = 10) -> Axis:
-    """An axis up to a round number that is at least `most`, which is above zero."""
+    """Returns an axis from 0 to a round number that covers `most`. REQUIRES: `most` > 0."""
     unit = base ** math.floor(math.log(most, base))
     top = next(step * unit for step in (1, 2, 4, 10) if step * unit >= most * 0.999)
     return Axis((0, top / 2, top), label)
 
 
 def categories(words: Sequence[str]) -> Axis:
-    """An axis for bars. A point's x is the index of its word."""
+    """Returns the x axis of a bar chart. A point's x is the index of its label in `words`."""
     return Axis(range(len(words)), lambda index: words[int(index)], bars=True)
 
 
@@ -60,9 +62,11 @@ def chart(
     references: Sequence[Sequence[Point]] = (),
     size: tuple[int, int] = SMALL,
 ) -> str:
-    """`marks` are upright lines with a word each. A line breaks where x jumps by over `gap`.
+    """Returns an SVG chart of the series.
 
-    Each series may have a name, and a reference that is drawn pale or dashed in its color.
+    `marks` adds labelled vertical lines. A line is interrupted where x jumps by more than `gap`.
+    `names` are the legend entries. `references` has a comparison series for each series, which is
+    drawn pale or dashed in the same color.
     """
     (width, height), top = size, TOP + (LEGEND if names else 0)
     span, floor = width - LEFT - RIGHT, height - BOTTOM

@@ -1,6 +1,7 @@
-"""The one verdict on a store's health, which every tool and metric shows (docs/health.md).
+"""Diagnoses a store's health, so that all tools and metrics agree (docs/health.md).
 
-Pure values: any thread. `master/health.py` gathers a master's facts, and adds since when they hold.
+The functions are pure and may be called from any thread. `master/health.py` collects their input on
+a master, and tracks how long each problem has lasted.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from kvstore.text import listed
 
 
 class Cause(NamedTuple):
-    """A kind of problem. It counts only after `hold_s`, if a healthy cluster has it at times."""
+    """A kind of health problem, with its impact (`cost`), remedy and Prometheus alert. A problem is
+    reported only after it has lasted `hold_s`, since some occur briefly in a healthy cluster.
+    """
 
     what: str
     cost: str
@@ -25,7 +28,7 @@ class Cause(NamedTuple):
     hold_s: float = 0
 
 
-CAUSES: Final = {  # The costliest comes first.
+CAUSES: Final = {  # The causes are ordered from most to least severe.
     "no_nodes": Cause(
         "No node has joined",
         "Nothing is stored, and every prompt misses.",
@@ -121,8 +124,10 @@ CAUSES: Final = {  # The costliest comes first.
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One cause at one daemon, or without a `subject` in the whole cluster. It carries its words,
-    so that a tool can show a cause that only a later master knows."""
+    """A health problem of the daemon at address `subject`, or of the whole cluster if `subject` is
+    empty. The message texts are included so that an older tool can display a cause that only a
+    newer master knows.
+    """
 
     cause: str
     subject: str
@@ -130,28 +135,31 @@ class Problem:
     what: str
     cost: str
     remedy: str
-    for_s: float | None = None  # Only a master knows it.
+    for_s: float | None = None  # Only masters track how long a problem has lasted.
 
 
 @dataclass(frozen=True, slots=True)
 class MasterStanding:
-    """One master of a cluster. What is not known is empty."""
+    """The status of one master of a cluster. `version` is empty if unknown. `behind` means that
+    another master receives reports from more nodes, and `state_up` that etcd or the state file
+    works.
+    """
 
     address: str
     version: str = ""
-    role: str = "silent"  # or "leader" or "standby"
+    role: str = "silent"  # The role is "leader", "standby" or "silent".
     behind: bool = False
     state_up: bool = True
 
 
 def problem(cause: str, subject: str = "", detail: str = "") -> Problem:
-    """With the words of its cause."""
+    """Builds a Problem with the message texts that `CAUSES` has for `cause`."""
     words = CAUSES[cause]
     return Problem(cause, subject, detail, words.what, words.cost, words.remedy)
 
 
 def ranked(problems: Iterable[Problem]) -> list[Problem]:
-    """The costliest first. Of those with one cause and subject, the first stays."""
+    """Sorts problems with the most severe first, keeping the first of each cause and subject."""
     once = {(each.cause, each.subject): each for each in reversed(list(problems))}
     ranks = {cause: rank for rank, cause in enumerate(CAUSES)}
     return [once[key] for key in sorted(once, key=lambda key: (ranks.get(key[0], -1), key))]
@@ -160,7 +168,9 @@ def ranked(problems: Iterable[Problem]) -> list[Problem]:
 def diagnose(
     nodes: Sequence[Mapping[str, Any]], masters: Sequence[MasterStanding], failed_removals: int = 0
 ) -> list[Problem]:
-    """All that is wrong at this moment. A node lacks the facts that its server does not tell."""
+    """Returns all current health problems, the most severe first. A node's dict may lack fields
+    that an older server does not report.
+    """
     found = [*(each for node in nodes for each in _of_node(node)), *_of_masters(masters)]
     if draining := [node["address"] for node in nodes if node.get("draining")]:
         remedy = (
@@ -183,9 +193,10 @@ def diagnose(
 
 def _of_node(node: Mapping[str, Any]) -> Iterator[Problem]:
     address = node["address"]
-    if node.get("restarting"):  # The restart was announced, and is not overdue.
+    if node.get("restarting"):  # An announced warm restart is not a problem until it times out.
         return
-    if node.get("suspect") or node.get("absent"):  # Its other facts are out of date.
+    # A silent node's last report is stale, so no other problem is derived from it.
+    if node.get("suspect") or node.get("absent"):
         yield problem("node_silent", address)
         return
     if node.get("unreachable"):
@@ -220,12 +231,12 @@ def _of_versions(daemons: Sequence[tuple[str, str]]) -> Iterator[Problem]:
 
 
 def version_of_wire(wire: int) -> str:
-    """For a daemon that tells only its wire: each minor release has had its own."""
+    """Infers a daemon's release from its wire version: release 0.N introduced wire version N."""
     return f"0.{wire}" if wire else ""
 
 
 def node_state(node: Mapping[str, Any]) -> str:
-    """The word for a node in a table."""
+    """Returns the text for the "state" column of a node table, such as "up" or "draining"."""
     flags = ("restarting", "absent", "suspect", "unreachable", "draining", "slow")
     words = {flag: flag for flag in flags}
     words |= {"disks_full": "a disk is full", "disks_off": "a disk is off"}
@@ -233,13 +244,15 @@ def node_state(node: Mapping[str, Any]) -> str:
 
 
 def headline(problems: Sequence[Problem]) -> str:
-    """For example "healthy", or "not healthy: 2 problems"."""
+    """Returns a health summary such as "healthy" or "not healthy: 2 problems"."""
     count = len({each.cause for each in problems})
     return f"not healthy: {count} problem{'s' * (count > 1)}" if count else "healthy"
 
 
 def by_cause(problems: Sequence[Problem]) -> Iterator[tuple[str, Problem]]:
-    """For each cause a sentence with its daemons and its duration, and its first problem."""
+    """Groups sorted problems by cause. For each group, yields a sentence that gives the duration
+    and the affected daemons, together with the group's first problem.
+    """
     for _, group in groupby(problems, lambda each: each.cause):
         same = list(group)
         names = [

@@ -1,4 +1,4 @@
-"""What a program of ours tells its operator: one line an event."""
+"""The daemons' event log, which has one line per event."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timezone
 from typing import Final, TextIO
 
-SESSION_LINES_MAX: Final = 20  # in one period
+# At most this many routine session events are logged in each SESSION_PERIOD_S.
+SESSION_LINES_MAX: Final = 20
 SESSION_PERIOD_S: Final = 600.0
 
 
 class Log:
-    """Writes one line an event: text for people (logfmt), or JSON. Both have the time in UTC."""
+    """Writes one line per event, as logfmt text or as JSON, with a UTC timestamp."""
 
     def __init__(self, stream: TextIO, form: str, program: str = "node") -> None:
         self._stream, self._program = stream, program
@@ -23,8 +24,11 @@ class Log:
         self._session_lines = 0
 
     def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
-        """Writes a server's events. Of a period's routine lines about sessions it writes the first
-        few, and counts the rest. Threads: one, which also calls it while nothing happens."""
+        """Logs a server's events. Routine session events are rate-limited, and the number of
+        skipped events is logged when the period ends.
+
+        Call this from one thread only, and also while idle, so that the end of a period is noticed.
+        """
         if time.monotonic() - self._period_began_s >= SESSION_PERIOD_S:
             if (rest := self._session_lines - SESSION_LINES_MAX) > 0:
                 self.write("info", "lines about sessions left out", {"count": rest})
@@ -36,19 +40,20 @@ class Log:
                 self.write(level, event, fields)
 
     def write(self, level: str, event: str, fields: Mapping[str, object]) -> None:
-        """`fields` follow the event, in their order."""
+        """Logs one event, followed by its `fields` in the given order."""
         now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event, "time": now}
-            line = json.dumps({**head, **fields, **head}, default=str)  # head first, and it wins
+            # `head` is merged twice, so that its keys come first and no field overwrites them.
+            line = json.dumps({**head, **fields, **head}, default=str)
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())
             mark = "" if level == "info" else f"{level}: "
             line = f"{now} kvstore {self._program}: {mark}{event}{pairs}"
         try:
             print(line, file=self._stream, flush=True)
-        except OSError:  # who read the log is gone: no reason to stop serving, nowhere to say so
+        except OSError:  # The daemon keeps serving even if the log's reader has gone away.
             return
 
 

@@ -1,5 +1,8 @@
-"""Prometheus metrics, at http://HOST:PORT/metrics of each daemon (docs/operations.md), and its
-probes /healthz and /readyz. A master also has its status page there.
+"""Serves each daemon's Prometheus metrics at /metrics (docs/operations.md), the probes /healthz and
+/readyz, and a master's status page.
+
+The `*_figures` functions turn plain values into metric families. They run in the HTTP server's
+threads on every scrape.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# What a node says of itself, by the names of `Usage` and of its server.
+# The keys of a node's metrics are the field names in `Usage` and in `Server.counts()`.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -77,7 +80,7 @@ MEMBER_GAUGES: Final = {
     "blocks": "Blocks a node holds",
     "suspect": "1: the node has been silent for --suspect-s",
 }
-# By the names of a node's state in the pool. The master has all of them, the node its own.
+# These gauges come from `Server.pool_state()`; a master exports them for each of its nodes.
 POOL_GAUGES: Final = {
     "eviction_age_s": "Seconds since the next block that a node loses was used",
     "free_bytes": "Bytes that a node can take before it evicts; placement fills these first",
@@ -131,7 +134,9 @@ ENGINE_COUNTERS: Final = {
 def node_figures(
     values: Mapping[str, int], state: Mapping[str, Any] | None = None
 ) -> Iterator[Metric]:
-    """Of one node. `state`: its state in the pool; a node without a master has no age."""
+    """Yields a node's metrics. `state` comes from `Server.pool_state()`, and is skipped if it has
+    no eviction age, as on a node without a master.
+    """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
         value = wear if name == "ssd_drive_writes_per_day" else values[name]
@@ -143,7 +148,9 @@ def node_figures(
 
 
 def path_figures(paths: Mapping[str, Mapping[str, int]]) -> Iterator[Metric]:
-    """Of a node, by its RDMA NICs and by the addresses that it advertises, if those are several."""
+    """Yields a node's traffic and failover metrics per network path. A path is an RDMA NIC, or one
+    of several advertised addresses.
+    """
     for name, kind, words in (
         ("bytes_in", CounterMetricFamily, "Bytes received over a path"),
         ("bytes_out", CounterMetricFamily, "Bytes sent over a path"),
@@ -185,8 +192,10 @@ def master_figures(
     sums: Mapping[str, int],
     states: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> Iterator[Metric]:
-    """Of a cluster. `nodes`: objects with `address` and the names of MEMBER_GAUGES; `states`: those
-    of the nodes in the pool, by address.
+    """Yields a master's metrics about its nodes, its index and prefix matches.
+
+    Each of `nodes` has an `address` and the attributes in MEMBER_GAUGES. `states` maps a node's
+    address to its values for POOL_GAUGES.
     """
     members = list(nodes)
     for name, words in MEMBER_GAUGES.items():
@@ -207,8 +216,11 @@ def master_figures(
 def conductor_figures(
     counts: Mapping[str, int], tokens: Mapping[str, int], engines: Mapping[str, Mapping[str, int]]
 ) -> Iterator[Metric]:
-    """Of a proxy. `counts`: what became of requests; `tokens`: of prompts, and of them cached;
-    `engines`: by their URLs, with the names of ENGINE_GAUGES and ENGINE_COUNTERS."""
+    """Yields the conductor's metrics.
+
+    `counts` has the requests by outcome, and `tokens` the total and cached prompt tokens. `engines`
+    maps each engine's URL to its values for ENGINE_GAUGES and ENGINE_COUNTERS.
+    """
     for name, value in counts.items():
         words = CONDUCTOR_COUNTERS[name]
         yield CounterMetricFamily(f"kvstore_conductor_{name}", words, value=value)
@@ -232,8 +244,10 @@ def daemon_figures(
     bounds_ns: Sequence[int],
     latencies: Mapping[str, tuple[Sequence[int], float]],
 ) -> Iterator[Metric]:
-    """What a node and a master have in common. `latencies`: by kind of request, the counts up to
-    each bound and beyond the last, and the sum in seconds.
+    """Yields the version and request latency metrics that both nodes and masters export.
+
+    `latencies` maps each kind of request to its bucket counts and its total seconds. There is one
+    bucket for each of `bounds_ns`, plus an overflow bucket.
     """
     build = GaugeMetricFamily(f"kvstore_{daemon}_build_info", "Always 1", labels=["version"])
     build.add_metric([version], 1)
@@ -247,7 +261,7 @@ def daemon_figures(
 
 
 def master_link_figures(masters_up: int) -> Iterator[Metric]:
-    """Of a node in a cluster."""
+    """Yields the metrics that show how many masters acknowledge a node's reports."""
     yield GaugeMetricFamily(
         "kvstore_node_master_up", "1: a master answers its reports", min(masters_up, 1)
     )
@@ -257,7 +271,7 @@ def master_link_figures(masters_up: int) -> Iterator[Metric]:
 
 
 def standing_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]:
-    """Of a master among others."""
+    """Yields a master's metrics on leader election and on access to etcd or its state file."""
     yield GaugeMetricFamily("kvstore_master_term", "The leader's term; 0 without etcd", term)
     yield GaugeMetricFamily("kvstore_master_leads", "1: this master orders the copies", leads)
     yield GaugeMetricFamily(
@@ -268,7 +282,7 @@ def standing_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]
 def health_figures(
     problems: Sequence[Problem], nodes: Iterable[Mapping[str, Any]], failed_removals: int
 ) -> Iterator[Metric]:
-    """A master's verdict, and what its clients complain of."""
+    """Yields a master's metrics on cluster health and on failures that clients have reported."""
     yield GaugeMetricFamily("kvstore_healthy", "1: the verdict names no problem", not problems)
     words = "1 for each problem of the verdict, with the daemon that has it"
     family = GaugeMetricFamily("kvstore_health_problem", words, labels=["cause", "subject"])
@@ -285,7 +299,7 @@ def health_figures(
 
 
 def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
-    """By tenant and model, from the namespaces and tenants that a master lists."""
+    """Yields usage metrics per tenant and model, and the quotas, from `Tenants.summary()`."""
     for names, kind in ((TENANT_GAUGES, GaugeMetricFamily), (TENANT_COUNTERS, CounterMetricFamily)):
         for name, words in names.items():
             sums: Counter[tuple[str, str]] = Counter()
@@ -306,7 +320,9 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
 
 
 def demand_figures(demand: Demand) -> Iterator[Metric]:
-    """Of a master's own matches, or of those of a node without a master."""
+    """Yields hit, miss and eviction policy metrics for the prefix matches that this master or
+    standalone node has served.
+    """
     yield _sums("kvstore_prompt_tokens", PROMPT_TOKENS, ["source"], demand.prompt_tokens.items())
     yield _sums("kvstore_hit_tokens", HIT_TOKENS, ["tier"], demand.hit_tokens.items())
     yield _sums("kvstore_missed_tokens", MISSED_TOKENS, ["cause"], demand.missed_tokens.items())
@@ -326,7 +342,9 @@ def demand_figures(demand: Demand) -> Iterator[Metric]:
 
 
 def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
-    """By tenant and model. `spaces` are the namespaces that a master lists."""
+    """Yields hit, miss and eviction counters per tenant and model. `spaces` comes from
+    `Tenants.namespaces()`.
+    """
     for name, words, label in (
         ("hit_tokens", HIT_TOKENS, "tier"),
         ("missed_tokens", MISSED_TOKENS, "cause"),
@@ -351,7 +369,7 @@ def tenant_demand_figures(demand: Demand, spaces: Sequence[Mapping[str, Any]]) -
 
 
 def _sums(name: str, words: str, labels: list[str], rows: Iterable[Sequence[Any]]) -> Metric:
-    """Each row has the labels' values, and then a count."""
+    """Builds a counter from rows of (*label values, count), summing rows with equal labels."""
     sums: Counter[tuple[str, ...]] = Counter()
     for *values, count in rows:
         sums[tuple(values)] += count
@@ -362,7 +380,7 @@ def _sums(name: str, words: str, labels: list[str], rows: Iterable[Sequence[Any]
 
 
 def slow_figure(slow: Mapping[str, bool]) -> Metric:
-    """Of a master, by the nodes' addresses."""
+    """Returns a master's gauge of which nodes clients find slow. `slow` is keyed by address."""
     words = "1: clients have found the node slow in the last 30 s, and avoid it"
     family = GaugeMetricFamily("kvstore_member_slow", words, labels=["node"])
     for address, is_slow in slow.items():
@@ -371,7 +389,7 @@ def slow_figure(slow: Mapping[str, bool]) -> Metric:
 
 
 def refusal_figure(wire: int, grpc: int) -> Metric:
-    """Of a master."""
+    """Returns a master's counter of refused connections and refused gRPC calls."""
     words = "Connections and gRPC calls refused"
     refused = CounterMetricFamily("kvstore_master_refused", words, labels=["port"])
     refused.add_metric(["wire"], wire)
@@ -389,15 +407,19 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """What names tenants: more metrics, and the status page with names or without."""
+    """The part of the metrics port that reveals tenant names and so needs authorization. `read`
+    returns the per-tenant metrics, and `page` renders the status page with or without names.
+    """
 
-    allows: Callable[[str], bool]  # a request with this value of `Authorization`
+    allows: Callable[[str], bool]  # `allows` checks a request's Authorization header.
     read: Callable[[], Iterable[Metric]]
     page: Callable[[bool], str]
 
 
 def _as_bearer(header: str) -> str:
-    """A browser sends the token as the password of any user."""
+    """Converts a browser's Basic authorization to a Bearer header. The password is the token, and
+    the user name is ignored.
+    """
     if not header.startswith("Basic "):
         return header
     try:
@@ -441,7 +463,9 @@ def _with_probes(metrics: Callable[..., Any], unready: Callable[[], str]) -> Cal
 
 
 def _with_token_warning(inner: Callable[..., Any], log: Log) -> Callable[..., Any]:
-    """This port has no TLS. The log names each host once that sends a token to it."""
+    """Wraps a WSGI app to warn once per remote host that sends a token, since the metrics port has
+    no TLS.
+    """
     warned: set[str] = set()
 
     def app(request: dict[str, Any], respond: Callable[..., Any]) -> Any:
@@ -465,8 +489,10 @@ def serving(
     *,
     log: Log,
 ) -> Iterator[str | None]:
-    """Answers each request with what `read` gives, in a thread of its own; where. None: nowhere.
-    `unready` says why /readyz fails, or nothing.
+    """Serves the metrics from `read` in a background thread, and yields the bound HOST:PORT. If
+    `address` is None, serves nothing and yields None.
+
+    `unready` returns the reason for /readyz to fail, or an empty string if the daemon is ready.
     """
     if address is None:
         yield None

@@ -1,4 +1,4 @@
-"""Messages from a daemon to the systemd that has started it, as sd_notify(3) describes them."""
+"""Sends sd_notify(3) messages from a daemon to systemd."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvstore.daemon.log import Log
 
 
 def notify_address(environment: Mapping[str, str]) -> str:
-    """The address of systemd's socket; empty if the unit has none."""
+    """Returns the address of systemd's notification socket, or "" if there is none."""
     address = environment.get("NOTIFY_SOCKET", "")
     if address.startswith("@"):
         return "\0" + address[1:]
@@ -18,7 +18,7 @@ def notify_address(environment: Mapping[str, str]) -> str:
 
 
 def notify(address: str, message: str, *descriptors: int) -> None:
-    """Raises OSError."""
+    """Sends systemd a notification with optional file descriptors. Raises OSError."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
         connection.settimeout(_core.timing_s("pool_holder"))
         connection.connect(address)
@@ -26,7 +26,7 @@ def notify(address: str, message: str, *descriptors: int) -> None:
 
 
 def notify_ready(environment: Mapping[str, str], log: Log) -> None:
-    """Ends the start of a unit with Type=notify. Without systemd it does nothing."""
+    """Reports readiness to systemd, as Type=notify units must. Does nothing without systemd."""
     if address := notify_address(environment):
         try:
             notify(address, "READY=1")
