@@ -1,4 +1,6 @@
-"""The program `kvstore master`: `cluster` decides, `service` is its gRPC face, `process` its life.
+"""The Python shell of `kvstore master`, around the C++ master in cpp/master/.
 
-Nothing of the library imports this folder: gRPC and protobuf are for the master alone.
+`process` starts and stops the daemon, `service` is its gRPC API, and `leadership` syncs it with
+etcd or the state file. The client library never imports this package, so that it needs neither gRPC
+nor protobuf.
 """

@@ -1,4 +1,4 @@
-"""Who may call the master's gRPC: the token as bearer metadata, or a client certificate."""
+"""Authenticates gRPC calls to the master by bearer token or client certificate."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from kvstore.daemon.log import Log
 from kvstore.tokens import Token, tenant_in
 
 HEALTH: Final = "/grpc.health.v1.Health/"
-# Those that change nothing, or only the caller's own namespaces.
+# Tenants may call these methods, which are read-only or change only the caller's own namespaces.
 FOR_TENANTS: Final = tuple(
     f"/kvstore.v1.Master/{name}"
     for name in ("ListNodes", "MatchPrefix", "Locate", "Place", "ListNamespaces", "ClearNamespace")
 )
-CALLER: Final = ContextVar("tenant", default="")  # whose token the call that is served has
+# CALLER holds the tenant that made the current gRPC call, or "" for full access.
+CALLER: Final = ContextVar("tenant", default="")
 NAME_SHOWN: Final = 256
 KINDS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 REFUSAL: Final = (
@@ -29,8 +30,10 @@ REFUSAL: Final = (
 
 
 class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
-    """Checks every call but those of the health service. `loopback`: also from this host.
-    `generation_of` is as in `Token.tenant_of`.
+    """Authenticates every gRPC call except health checks.
+
+    Callers on this host need a token only if `loopback` is set. `generation_of` returns how often a
+    tenant's token was revoked, or None if that is not known yet.
     """
 
     def __init__(
@@ -41,7 +44,9 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         self.refused = 0
 
     async def intercept_service(self, continuation: Callable[..., Any], details: Any) -> Any:
-        """The handler with the check before it; only a call's context knows its peer."""
+        """Wraps a method's handler in the access check. The check cannot run here, because the
+        peer's address is available only from the call's context.
+        """
         handler = await continuation(details)
         if handler is None or details.method.startswith(HEALTH):
             return handler
@@ -56,7 +61,8 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
             secrets = self._token.secrets
             await self._check(details.method, context)
             async for reply in serve(request, context):
-                if secrets is not self._token.secrets:  # A stream ends with its token.
+                # After a token rotation, an open stream must pass the access check again.
+                if secrets is not self._token.secrets:
                     secrets = self._token.secrets
                     await self._check(details.method, context)
                 yield reply
@@ -71,7 +77,7 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         given = [value for name, value in context.invocation_metadata() if name == "authorization"]
         owners = (self._token.tenant_of(value, self._generation_of) for value in given)
         tenants = [each for each in owners if each is not None]
-        # Who shows a tenant's token is that tenant, also where no token is needed.
+        # A tenant's token limits the caller to that tenant, even where no token is required.
         is_open = (near and not self._loopback) or "x509_pem_cert" in context.auth_context()
         if is_open and not any("kvstore-tenant:" in value for value in given):
             tenants = [""]

@@ -1,7 +1,7 @@
-"""The master's answers to the command line: the wire's Call and Called (docs/wire.md).
+"""Answers the command line's admin calls: the wire messages Call and Called (docs/wire.md).
 
-A caller's `tenant` is that of its token, and empty for the cluster's, which may do everything.
-Threads: the event loop.
+A `tenant` argument is the tenant of the caller's token. It is empty for the cluster's token, which
+has full access. All methods run on the event loop.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ OF_OPERATORS: Final = {
 
 
 class Calls:
-    """One master's."""
+    """Executes the admin calls that one master receives, such as setting a quota."""
 
     def __init__(
         self,
@@ -46,7 +46,8 @@ class Calls:
         self._health = health
 
     async def answer(self, request: bytes, tenant: str) -> str:
-        """The answer to a Call of the wire (docs/wire.md)."""
+        """Executes one JSON admin request and returns the JSON reply, which may carry an
+        "error"."""
         try:
             return json.dumps(await self._do(json.loads(request), tenant))
         except StateUnavailable as error:
@@ -58,7 +59,7 @@ class Calls:
             return json.dumps({"error": "this is no request that the master knows"})
 
     async def clear(self, namespace: bytes, *, least_version: int) -> int:
-        """Stores and returns the version that a client's clear begins; returns 0 if it cannot."""
+        """Stores a namespace's next version for a client's `clear`. Returns it, or 0 on failure."""
         try:
             return await self._leadership.clear(namespace, least_version)
         except KvstoreError as error:
@@ -73,7 +74,8 @@ class Calls:
             return self._tenants.summary(tenant)
         if verb == "health":
             return self._health.answer()
-        if verb == "unheard":  # This master cannot list the namespaces that only these nodes hold.
+        # "unheard" lists the nodes that have not reported their namespaces to this master yet.
+        if verb == "unheard":
             silent = (
                 node for node in members(self._master) if node.suspect and node.state["keeps"]
             )
@@ -101,13 +103,17 @@ class Calls:
         return quota
 
     async def _revoke(self, tenant: str) -> dict[str, Any]:
-        """`behind` says of each node that has not confirmed it why not."""
+        """Revokes a tenant's token and waits for the nodes to confirm. In the reply, "behind" maps
+        each node that has not confirmed to the reason.
+        """
         generation = await self._leadership.revoke(tenant)
         self._log.write("info", "token revoked", {"tenant": tenant, "generation": generation})
         changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
-            """Each comes with whether it speaks wire 3."""
+            """Returns the nodes that have not confirmed the revocation, each with a flag for
+            whether it supports revocations (wire version 3 or later).
+            """
             return [
                 (node, node.revocations_seen is not None)
                 for node in members(self._master)
@@ -126,7 +132,9 @@ class Calls:
         return {"generation": generation, "behind": reasons, "settled": self._master.settled()}
 
     async def _generation(self, tenant: str, least: int) -> dict[str, int]:
-        """It waits for `least`, which another master may just have stored."""
+        """Returns the generation of a tenant's token once it has reached `least`. The wait covers a
+        revocation that another master has just stored.
+        """
 
         def reached() -> bool:
             generation = self._master.generation(tenant)
@@ -138,7 +146,9 @@ class Calls:
         return {"generation": self._master.generation(tenant) or 0}
 
     async def _forget(self, address: str) -> dict[str, int]:
-        """A node that has only just stopped is not suspect yet; one that runs reports again."""
+        """Removes a stopped node from the membership. A node that has just stopped still looks
+        alive, so this first waits until the node either becomes suspect or reports again.
+        """
 
         def named() -> list[Node]:
             return [node for node in members(self._master) if node.address == address]
@@ -156,7 +166,7 @@ class Calls:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Gives up after the wait `admin_nodes`."""
+    """Polls until `condition` is true, or returns silently after the `admin_nodes` timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _core.timing_s("admin_nodes")
     while not condition() and loop.time() < deadline:

@@ -1,6 +1,6 @@
-"""The TLS files of a master's gRPC, read again for each connection, so that they can be renewed.
+"""Reloads the master's gRPC TLS files for each connection, so that renewal needs no restart.
 
-Threads: gRPC's own call `_renewed`, one at a time.
+gRPC calls `_renewed` from its own threads, one call at a time.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from kvstore.errors import InvalidArgument
 
 
 class Certificates:
-    """With `client_ca`, callers need a certificate that it has signed. Raises InvalidArgument."""
+    """The TLS files of the gRPC server. If `client_ca` is given, callers need a certificate signed
+    by that CA. Raises InvalidArgument if a file is unusable.
+    """
 
     def __init__(self, cert: Path, key: Path, client_ca: Path | None, log: Log) -> None:
         self._cert, self._key, self._client_ca, self._log = cert, key, client_ca, log
@@ -24,13 +26,16 @@ class Certificates:
         self._check()
 
     def credentials(self) -> grpc.ServerCredentials:
-        """For the server's port."""
+        """Returns gRPC server credentials that pick up renewed certificate files."""
         return grpc.dynamic_ssl_server_credentials(
             self._configuration(), self._renewed, self._client_ca is not None
         )
 
     def _renewed(self) -> grpc.ServerCertificateConfiguration | None:
-        """None keeps what is served, as it must while only one file of a pair is replaced."""
+        """Returns a new TLS configuration if the files have changed and are valid. Otherwise
+        returns None to keep the current one, for example while the certificate is replaced but its
+        key is not yet.
+        """
         try:
             found = self._read()
             if found == self._served:
@@ -58,9 +63,9 @@ class Certificates:
             raise InvalidArgument(f"{error.filename}: {error.strerror}") from None
 
     def _check(self) -> None:
-        """gRPC does not tell its caller when it cannot use the files."""
+        """Validates the TLS files with `ssl`, because gRPC returns no error for unusable files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.set_ciphers("DEFAULT:@SECLEVEL=0")  # Whether a key is strong is not asked here.
+        context.set_ciphers("DEFAULT:@SECLEVEL=0")  # This check ignores the key's strength.
         try:
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError:

@@ -1,4 +1,4 @@
-"""A cluster's defaults, and its members as the core's master (cpp/master/) lists them."""
+"""The master's default settings, and a typed view of the C++ master's member list."""
 
 from __future__ import annotations
 
@@ -7,33 +7,36 @@ from typing import Any, Final
 
 from kvstore import _core
 
-PORT: Final = 7500  # of the master, unless told otherwise
-GRPC_PORT: Final = 7501  # of its gRPC face
+PORT: Final = 7500  # Clients and nodes connect to the master on this port by default.
+GRPC_PORT: Final = 7501
 ETCD_PREFIX: Final = "/kvstore"
 SUSPECT_S: Final = 3.0
-REPAIR_S: Final = 5.0  # of silence; then the replicas that it held are restored elsewhere
-STRIKE_OFF_S: Final = 600.0  # it still has its blocks, and may come back with them
+# After a node has been silent this long, its replicas are rebuilt on other nodes.
+REPAIR_S: Final = 5.0
+# A silent node stays a member this long, because it may come back with its blocks.
+STRIKE_OFF_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One process of a node."""
+    """One node process, as the master sees it."""
 
-    number: int  # It is never used again for another process.
+    number: int  # The master never reuses a node's number for another process.
     epoch: int
-    address: str  # where clients reach it
-    host: str  # Replicas stand on different ones.
+    address: str  # Clients connect to the node at this address.
+    host: str  # A block's replicas are placed on different hosts.
     capacity_bytes: int
     used_bytes: int
     blocks: int
-    reported_s: float  # by the monotonic clock
+    reported_s: float  # The node last reported at this time on the monotonic clock.
     suspect: bool
-    slow: bool  # Clients have lately avoided it.
-    revocations_seen: int | None  # A node before wire 3 takes none.
-    state: dict[str, Any]  # It has these fields, and those of `Server.pool_state`.
+    slow: bool  # A node is marked slow if clients have recently avoided it.
+    # The node has confirmed this many revocation updates; None means it predates wire version 3.
+    revocations_seen: int | None
+    state: dict[str, Any]  # `state` has all fields of this class and of `Server.pool_state`.
 
 
 def members(master: _core.Master) -> list[Node]:
-    """Returns them, the oldest first. Threads: any."""
+    """Returns the cluster's nodes, oldest first. Any thread may call this."""
     names = [field.name for field in fields(Node)][:-1]
     return [Node(**{name: row[name] for name in names}, state=row) for row in master.members()]

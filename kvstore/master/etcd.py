@@ -1,16 +1,30 @@
-"""The masters' state in etcd (state.py), and the lease by which one of them leads.
+"""Stores the masters' persistent state (state.py) in etcd, and elects their leader.
 
-PREFIX/leader          the leader's address, under its lease; its create revision is the term
-PREFIX/masters/LEASE   how many nodes that master hears
-PREFIX/about/ADDRESS   a master's lease and version, and how many masters it sees, as JSON; it
-                       outlives a crash, but not a stop
-PREFIX/versions/ID     a namespace's version, ten digits, so that etcd can compare it
-PREFIX/quotas/TENANT   JSON
-PREFIX/revocations/TENANT   the generation of its token, ten digits
-PREFIX/writes          put with each of these three, so etcd's version of this key counts them
-PREFIX/roster/KEY      a member, or a removal that members have missed (cpp/master/member_records.h)
-PREFIX/roster-writes   put with each change of the roster, as PREFIX/writes is with the others
-PREFIX/restores        how many restores the masters have made good, ten digits
+Only one thread may call at a time. These keys are kept under --etcd-prefix:
+
+leader              the leader's address, under its lease; the create revision is the term
+masters/LEASE       the number of nodes that report to that master
+about/ADDRESS       JSON with a master's lease, its release, and the number of masters it sees;
+                    a clean stop deletes the key, so a leftover key reveals a crash
+versions/ID         a namespace's version, padded to ten digits so that etcd can compare it
+quotas/TENANT       a tenant's quotas, as JSON
+revocations/TENANT  the generation of a tenant's token, in ten digits
+writes              rewritten with every version, quota and revocation, so that etcd's version of
+                    this key counts those writes
+roster/KEY          a member record, or a removal that members missed (cpp/master/member_records.h)
+roster-writes       counts the writes to roster/ in the same way as `writes`
+restores            the number of etcd restores that the masters have detected, in ten digits
+
+A failover works like this:
+
+1. Master A creates `leader` under its lease, and renews the lease at every sync.
+2. A loses its connection to etcd. It stops leading `etcd_leads` after its last successful sync
+   began, which is before the lease can expire.
+3. The lease expires, and etcd deletes `leader`.
+4. B and C both try to create the key in a transaction. One succeeds and leads in a higher term.
+
+A master that keeps hearing from fewer nodes than another does not run for leader, and steps down if
+it leads.
 """
 
 from __future__ import annotations
@@ -28,37 +42,44 @@ from kvstore.daemon.health import MasterStanding
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
-# etcd takes 128 operations and 1.5 MiB in one transaction, and a value has at most 0.5 MiB.
+# Batches stay within etcd's 128 operations and 1.5 MiB, even if the last value has 0.5 MiB.
 WRITES_MAX: Final = 100
 WRITE_BYTES: Final = 256 << 10
 
 
 class EtcdState:
-    """`name` is this master's, for who looks at etcd."""
+    """Implements `State` on etcd. `name` identifies this master in the leader key."""
 
     def __init__(self, client: EtcdClient, prefix: str, name: str) -> None:
         self._post = client.post
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        self._writes = (0, 0)  # the counter's create revision, and its count
+        # `_writes` has the create revision and the count of etcd's `writes` key at the last sync.
+        self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
-        self._membership_writes = 0  # at least
-        self._rewound = self._older = False  # until a sync has said so
-        self._refusal = ""  # as in `Synced`
-        self._published = ("", 0)  # the lease, and the number of nodes
-        self._level_ns = time.monotonic_ns()  # when no other master last heard more nodes
+        # This is a lower bound on the number of membership writes that etcd has applied.
+        self._membership_writes = 0
+        # These flags record that etcd has lost data, until a successful sync reports the loss.
+        self._rewound = self._older = False
+        self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
+        self._published = ("", 0)  # This master last wrote this lease and node count to etcd.
+        # This is the last time at which this master heard from as many nodes as any other master.
+        self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
-        self._introduced: dict[str, Any] = {}  # It has last written this about itself.
+        # This master last wrote this record to its about/ADDRESS key in etcd.
+        self._introduced: dict[str, Any] = {}
         self._silent_since_s: dict[str, float] = {}
 
     def introduce(self, address: str, strike_off_s: float) -> None:
-        """Lets the other masters list this one. It lists a silent one for `strike_off_s`."""
+        """Sets the address under which the other masters list this one. `strike_off_s` is how long
+        a master that has gone silent stays listed.
+        """
         self._address, self._strike_off_s = address, strike_off_s
 
     def sync(self, nodes: int) -> Synced:
-        """See `State`."""
+        """Renews the etcd lease, reads the state, and runs for leader if there is none."""
         try:
             return self._sync(nodes)
         except (KeyError, TypeError, ValueError) as error:
@@ -93,10 +114,11 @@ class EtcdState:
         if not self._take_membership(*roster):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
-        if not writes:  # Without it, the loss of what a master of 0.2 has stored would not show.
+        # Release 0.2 kept no write counter, so create the counter that reveals data loss in etcd.
+        if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # In a full etcd the masters' counts of nodes are out of date.
+        # A full etcd rejects updates, so the masters' node counts are stale and are not compared.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -128,7 +150,9 @@ class EtcdState:
 
     @contextmanager
     def _unless_full(self) -> Iterator[None]:
-        """A full etcd still answers reads and renews leases, so a leader can go on."""
+        """Records an "etcd is full" error instead of raising it. A full etcd still serves reads and
+        renews leases, so the leader can keep leading.
+        """
         try:
             yield
         except StateFull as error:
@@ -141,7 +165,7 @@ class EtcdState:
             self._published = (self._lease, nodes)
 
     def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStanding, ...]:
-        """Returns the others, and keeps PREFIX/about up to date."""
+        """Returns the status of the other masters, and updates the about/ keys in etcd."""
         heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
         told = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
         own = told.pop(self._address, {"lease": ""})["lease"]
@@ -159,7 +183,7 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStanding(address, version, role, behind))
-        # A silent master is missed only while fewer masters run than it has last seen.
+        # A silent master counts as missing only until the number of running masters has recovered.
         saw = {at: of.get("masters", 0) for at, of in told.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
@@ -174,8 +198,10 @@ class EtcdState:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
-        """Returns False if etcd has lost changes of the roster. It has a count of its own, since
-        the masters write to it before they have noticed a restore."""
+        """Updates the cached membership from a read. Returns False if etcd has lost membership
+        writes. These writes have their own counter, because a master may make them before it has
+        detected that etcd was restored from a backup.
+        """
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
         known = self._membership | {self._name_in(kv, "roster"): _value_in(kv) for kv in changed}
@@ -186,12 +212,20 @@ class EtcdState:
         return True
 
     def _notice_restore(self, revision: int, writes: Any, restores: int) -> bool:
-        """Whether etcd was restored or made anew. Its revision need not fall by that: a restore may
-        bump it, and others may write there too.
+        """Returns whether etcd was restored from a backup or recreated since the last sync.
+
+        Write counters are compared as well as etcd's revision, because the revision may not fall: a
+        restore can bump it, and other applications may write too. For example:
+
+        1. Masters A and B have both seen restores=0 and writes=9.
+        2. etcd is restored from a backup with writes=5.
+        3. A sees the lower count, stores restores=1, and writes its quotas back.
+        4. B sees restores=1, so it treats etcd as current even though writes is below 9. It rereads
+           everything, and writes back only what etcd lacks.
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        # If another master has made a restore good, its lower count of writes is the newer one.
+        # The restore count is compared first, since a repaired etcd may show fewer writes.
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
@@ -222,21 +256,22 @@ class EtcdState:
         return answer["responses"][-1]["response_range"]["kvs"]
 
     def put_version(self, namespace: bytes, version: int) -> None:
-        """See `State`."""
+        """Stores a namespace's version in etcd, unless a higher one is already stored."""
         self._raise(f"versions/{namespace.hex()}", version)
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """See `State`."""
+        """Stores a tenant's token generation in etcd, unless a higher one is already stored."""
         self._raise(f"revocations/{tenant}", generation)
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        higher = {**line, "target": "VALUE", "result": "GREATER"}  # It fails for a new key, too.
+        # The put is in the failure branch, because etcd's comparison also fails for a missing key.
+        higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """See `State`."""
+        """Stores a tenant's quota in etcd, or deletes it if it sets no limit."""
         key = self._key(f"quotas/{tenant}")
         write = {"request_put": {"key": key, "value": _encoded(json.dumps(asdict(quota)))}}
         if quota == Quota():
@@ -244,7 +279,7 @@ class EtcdState:
         self._post("kv/txn", {"success": [write, self._count_write()]})
 
     def put_membership(self, writes: dict[str, bytes | None]) -> None:
-        """See `State`."""
+        """Applies membership writes in order, in batches that fit into an etcd transaction."""
         batch: list[dict[str, Any]] = []
         size = 0
         for number, (name, value) in enumerate(writes.items(), 1):
@@ -264,7 +299,7 @@ class EtcdState:
         return {"request_put": {"key": self._key("writes")}}
 
     def close(self) -> None:
-        """See `State`."""
+        """Revokes this master's etcd lease, so that another master can take over at once."""
         if self._lease:
             self._post("lease/revoke", {"ID": self._lease})
         if self._introduced:

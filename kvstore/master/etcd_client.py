@@ -1,6 +1,6 @@
-"""Requests to etcd's HTTP gateway: over several endpoints, with TLS, and as a user.
+"""A client for etcd's HTTP gateway, with endpoint failover, TLS and authentication.
 
-Threads: one at a time.
+Only one thread may use a client at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.master.state import StateFull, StateUnavailable
 
 PORT: Final = 2379
-# These are etcd's answers to a request without a token, or with one that has expired.
+# etcd returns these errors when a request's auth token is missing or has expired.
 WANTS_LOGIN: Final = ("user name is empty", "invalid auth token", "revision of auth store is old")
 FULL: Final = (
     "etcd is full; run etcdctl compact, etcdctl defrag and etcdctl alarm disarm, "
@@ -37,13 +37,13 @@ ADVICE: Final = {
 
 @dataclass(frozen=True, slots=True)
 class EtcdUser:
-    """`password` may be its file, which is read again at each login."""
+    """Credentials for etcd. If `password` is a path, that file is reread at each login."""
 
     name: str
     password: str | Path = field(repr=False)
 
     def read_password(self) -> str:
-        """Raises InvalidArgument."""
+        """Returns the password. Raises InvalidArgument if the password file is unusable."""
         if isinstance(self.password, str):
             return self.password
         try:
@@ -56,7 +56,9 @@ class EtcdUser:
 
 
 class EtcdClient:
-    """`tls`: the files of the CA, and of a certificate and its key. Raises InvalidArgument."""
+    """Sends requests to one etcd cluster. `tls` has the paths of the CA file, the client
+    certificate and its key. Raises InvalidArgument.
+    """
 
     def __init__(
         self, urls: Sequence[str], tls: Sequence[Path | None], user: EtcdUser | None
@@ -77,15 +79,15 @@ class EtcdClient:
             for url in urls
         ]
         for client in self._clients:
-            client.session.trust_env = False  # A proxy is for the internet.
+            client.session.trust_env = False  # Requests to etcd must bypass any HTTP proxy.
         self._failures = (Etcd3Exception, OSError, ValueError)
         self._user = user
         if user is not None:
             user.read_password()
 
     def post(self, path: str, request: dict[str, Any]) -> Any:
-        """Tries each endpoint, beginning with the one that answered last. Raises
-        StateUnavailable.
+        """Sends a request to etcd and returns the reply, starting with the endpoint that last
+        worked. Raises StateUnavailable if all endpoints fail, and StateFull if etcd is full.
         """
         reasons = []
         for _ in self._clients:
@@ -95,14 +97,16 @@ class EtcdClient:
             except self._failures as error:
                 if _reason(error) == FULL:
                     raise StateFull(FULL) from None
-                # A restored etcd never answers a request whose token is younger than its data.
+                # Drop the auth token: a restored etcd hangs on tokens issued after its backup.
                 client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")
                 self._clients = [*self._clients[1:], client]
         raise StateUnavailable("; ".join(sorted(reasons)))
 
     def _post_as_user(self, client: Any, path: str, request: dict[str, Any]) -> Any:
-        """It logs in only when etcd asks for that, so authentication may be turned on later."""
+        """Sends a request, and logs in and retries if etcd demands it. Logging in on demand lets
+        operators enable authentication while the master runs.
+        """
         try:
             return _post(client, path, request)
         except self._failures as error:
@@ -116,7 +120,7 @@ class EtcdClient:
 
 def _post(client: Any, path: str, request: dict[str, Any]) -> Any:
     answer = client.post(client.get_url(path), json=request)
-    if "error" in answer:  # A stream, such as a lease's renewal, fails in its body.
+    if "error" in answer:  # Streaming calls such as lease renewal report errors in the body.
         raise ValueError(answer["error"])
     return answer
 
@@ -127,7 +131,8 @@ def _split(url: str) -> tuple[str, int, str]:
         if parts.hostname and parts.scheme in ("http", "https") and parts.path in ("", "/"):
             if parts.username is None:
                 return parts.hostname, parts.port or PORT, parts.scheme
-            url = parts.hostname + " with a user (see --etcd-user)"  # It must not show a password.
+            # The URL may contain a password, which must not appear in the error message.
+            url = parts.hostname + " with a user (see --etcd-user)"
     except ValueError:
         url = parts.netloc.rpartition("@")[2]
     raise InvalidArgument(f"--etcd {show(url)} is no endpoint; write http://HOST:2379 or https://…")
@@ -138,7 +143,9 @@ def _text_of(error: Exception) -> str:
 
 
 def _reason(error: Exception) -> str:
-    """The library's text has the addresses of objects, and would be new each time."""
+    """Returns a short, stable description of an etcd error. The library's own message contains
+    object addresses, so it differs on every failure.
+    """
     text = _text_of(error)
     if advice := next((advice for words, advice in ADVICE.items() if words in text), ""):
         return advice

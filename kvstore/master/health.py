@@ -1,6 +1,6 @@
-"""A master's watch on its cluster: the facts for daemon/health.py, and since when each holds.
+"""Collects a master's input for daemon/health.py, and tracks how long each problem has lasted.
 
-Threads: the event loop calls `tick`, and any thread reads.
+Only the event loop calls `tick` and `answer`. Any thread may read the results.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ from kvstore.daemon.health import (
 )
 from kvstore.master.leadership import Leadership
 
-LOST_S: Final = 3600.0  # The verdict counts a node for so long after it was struck off.
-_NEARLY: Final = 0.9  # The leader strikes a node off by its own clock, not by a standby's.
+LOST_S: Final = 3600.0  # A node counts as lost for this long after its membership has expired.
+# A standby may see a node expire slightly early, because the leader's clock decides the timeout.
+_NEARLY: Final = 0.9
 
 
 class Losses:
-    """The nodes that were struck off, while the cluster is smaller than it was with them. A node
-    that leaves sooner was stopped or forgotten on purpose."""
+    """Counts the nodes whose membership has expired and that have not been replaced. A node that
+    leaves before the expiry timeout was removed on purpose, and is not counted.
+    """
 
     def __init__(self, strike_off_s: float) -> None:
         self._strike_off_s = strike_off_s
         self._joined_s: dict[str, float] = {}
-        # Both have a node's last report, and how many nodes ran then.
+        # Both dicts map a node's address to its last report time and the cluster size at that time.
         self._silent: dict[str, tuple[float, int]] = {}
         self._lost: dict[str, tuple[float, int]] = {}
 
     def count(self, nodes: list[dict[str, Any]], now: float) -> int:
-        """Takes the members of this moment."""
+        """Takes the current member list and returns the number of lost nodes."""
         heard = {of["address"]: of["reported_s"] for of in nodes}
         up = {of["address"] for of in nodes if not (of["suspect"] or of["absent"])}
         joined = self._joined_s = {at: self._joined_s.get(at, heard[at]) for at in heard}
@@ -63,7 +65,7 @@ class Losses:
 
 
 class HealthWatch:
-    """`address` is this master's."""
+    """Tracks the cluster's health problems on the master that listens at `address`."""
 
     def __init__(
         self, master: _core.Master, leadership: Leadership, address: str, strike_off_s: float
@@ -75,7 +77,7 @@ class HealthWatch:
         self.tick()
 
     def nodes(self) -> list[dict[str, Any]]:
-        """The members, with what the clients of all masters say about them."""
+        """Returns the cluster's nodes, with the failures that clients reported to any master."""
         unreachable, blocking, _ = self._master.complaints()
         nodes = self._master.members()
         for node in nodes:
@@ -85,13 +87,13 @@ class HealthWatch:
         return nodes
 
     def masters(self) -> list[MasterStanding]:
-        """This one, and the others while etcd tells of them."""
+        """Returns the status of this master, and of the others while etcd is reachable."""
         state, role = self._leadership, "leader" if self._master.leadership()[1] else "standby"
         own = MasterStanding(self._address, __version__, role, state.behind, not state.trouble)
         return sorted([own, *state.other_masters], key=lambda each: each.address)
 
     def tick(self) -> None:
-        """Judges the cluster again."""
+        """Reevaluates the cluster's health and updates `problems`."""
         now, nodes = time.monotonic(), self.nodes()
         silent = {("node_silent", node["address"]): node["reported_s"] for node in nodes}
         began_s, problems = {}, []
@@ -106,7 +108,7 @@ class HealthWatch:
         self._began_s, self.problems = began_s, problems
 
     def answer(self) -> dict[str, Any]:
-        """For the command line."""
+        """Returns a fresh health report for `kvstore stat` and `kvstore doctor`."""
         self.tick()
         told = ("version", "unreachable", "disks_full")
         return {

@@ -1,7 +1,8 @@
-"""Keeps the core's master equal to the stored state: versions, quotas, revocations, the roster of
-members, and whether it leads.
+"""Syncs the C++ master with the persistent state in etcd or the state file: namespace versions,
+quotas, token revocations, membership and leadership.
 
-Threads: the event loop, and one that waits for the state, so that a slow etcd holds nothing up.
+The coroutines run on the event loop, and the `_changing` lock serializes syncs and updates.
+Blocking storage calls run in one worker thread, so that a slow etcd never stalls the loop.
 """
 
 from __future__ import annotations
@@ -23,23 +24,28 @@ T = TypeVar("T")
 
 
 class Leadership:
-    """Without a `state` the master leads, has no quotas, and learns versions from the nodes."""
+    """Keeps a master in sync with its persistent state. If `state` is None, the master always
+    leads, has no quotas, and learns namespace versions from the nodes.
+    """
 
     def __init__(self, state: State | None, master: _core.Master, log: Log) -> None:
         self._state, self._master, self._log = state, master, log
         self._thread = ThreadPoolExecutor(1, "kvstore-state")
         self._changing = asyncio.Lock()
         self._stored: dict[bytes, int] = {}
-        self._generations: dict[str, int] = {}  # as they are stored
-        self._lost_quotas: dict[str, Quota] = {}  # until they are written back
+        # `_generations` has each tenant's token generation as last read from storage.
+        self._generations: dict[str, int] = {}
+        # Quotas that etcd has lost are kept here until they have been written back.
+        self._lost_quotas: dict[str, Quota] = {}
         self._changes_seen = 0
         self._told: tuple[int, bool] = (0, True)
         self.quotas: dict[str, Quota] = {}
-        self.trouble = ""  # why the last sync has failed
-        self.synced = state is None  # at any time
-        self.leader = ""  # as in `Synced`, at the last sync
-        self.behind = False  # Another master hears more of the nodes.
-        self.other_masters: tuple[MasterStanding, ...] = ()  # None is known while etcd is away.
+        self.trouble = ""  # `trouble` has the last sync's error, or is empty after a success.
+        self.synced = state is None  # `synced` stays true once the first sync has succeeded.
+        self.leader = ""  # `leader` has the leader's host and address as of the last sync.
+        self.behind = False  # A master is behind if another one hears from more nodes.
+        # The list of other masters is empty while etcd is unreachable.
+        self.other_masters: tuple[MasterStanding, ...] = ()
         if state is None:
             master.set_quotas({})
         else:
@@ -48,8 +54,9 @@ class Leadership:
             master.await_membership()
 
     async def run(self, on_sync: Callable[[], None] = lambda: None) -> None:
-        """Syncs until it is cancelled, and then lets another master lead. `on_sync` follows each
-        attempt, for the requests that wait for one."""
+        """Syncs with storage until cancelled, then gives up the leadership. `on_sync` is called
+        after each attempt, to wake the requests that wait for a sync.
+        """
         if (state := self._state) is None:
             await asyncio.Future()
             return
@@ -74,14 +81,17 @@ class Leadership:
                 self._log.write("warning", "lease not given back", {"why": error})
 
     async def store_membership(self) -> None:
-        """Returns once its changes are stored, unless the state is known to be away: they then
-        follow with the next sync. Raises StateUnavailable."""
+        """Stores pending membership changes. If storage is known to be down, returns at once and
+        leaves them to the next sync. Raises StateUnavailable.
+        """
         if self._state is not None and not self.trouble:
             async with self._changing:
                 await self._sync(self._state)
 
     async def clear(self, namespace: bytes, least: int = 0) -> int:
-        """Returns the namespace's next version, once that is stored. Raises StateUnavailable."""
+        """Increments a namespace's version, which invalidates its blocks. Returns the new version,
+        at least `least`, once it is stored. Raises StateUnavailable.
+        """
         state = self._state
         self._check_available()
         async with self._changing:
@@ -92,12 +102,15 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                await self._sync(state)  # A member that returns meanwhile is listed, or reads it.
+                # A node that rejoins now either shows up in this sync or sees the new version.
+                await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
 
     async def set_quota(self, tenant: str, changes: dict[str, int | None]) -> Quota:
-        """Changes the bounds that are named. Raises StateUnavailable and InvalidArgument."""
+        """Updates the limits named in `changes`, and returns the tenant's new quota. Raises
+        StateUnavailable and InvalidArgument.
+        """
         state = self._state_for("quotas")
         self._check_available()
         async with self._changing:
@@ -110,8 +123,8 @@ class Leadership:
         return quota
 
     async def revoke(self, tenant: str) -> int:
-        """Returns the next generation of the tenant's token, once that is stored. Raises
-        StateUnavailable and InvalidArgument.
+        """Revokes a tenant's token by incrementing its generation. Returns the new generation once
+        it is stored. Raises StateUnavailable and InvalidArgument.
         """
         state = self._state_for("revocations")
         self._check_available()
@@ -135,16 +148,22 @@ class Leadership:
         return self._state
 
     def _check_available(self) -> None:
-        """The caller may then try another master, and need not wait behind a sync that hangs."""
+        """Raises StateUnavailable if the last sync failed, so that the caller can try another
+        master instead of waiting behind a hanging sync.
+        """
         if self.trouble:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
-        """A caller that leaves must not drop what was read: it is not read again."""
+        """Runs one sync, shielded from cancellation. Reads are incremental, so changes that a
+        cancelled sync had dropped would never be read again.
+        """
         await asyncio.shield(self._write_and_read(state))
 
     async def _write_and_read(self, state: State) -> None:
-        """A state that takes no writes is still read, so that the master goes on leading."""
+        """Writes pending membership changes, then reads the state. The read happens even if the
+        write fails, so that the master keeps its leadership.
+        """
         ticket, writes = self._master.take_membership_writes()
         try:
             try:
@@ -198,13 +217,15 @@ class Leadership:
             raise StateUnavailable(synced.refusal)
 
     def unready(self) -> str:
-        """Why this master should get no clients, if there is a reason."""
+        """Returns why this master is not ready for clients, or "" if it is ready."""
         if not self.synced:
             return "it has not reached etcd yet"
         return "another master hears more of the nodes" if self.behind else ""
 
     async def _store_versions_of_nodes(self, state: State) -> None:
-        """A client of a single node clears without a master."""
+        """Stores namespace versions that the master has learned from nodes. A client that is
+        connected directly to a node can clear a namespace without the master.
+        """
         seen, versions = self._master.changed_versions(self._changes_seen)
         for namespace, version in versions.items():
             if version > self._stored.get(namespace, 0):
@@ -212,7 +233,7 @@ class Leadership:
         self._changes_seen = seen
 
     async def _store_lost_generations(self, state: State) -> None:
-        """This master or its nodes may remember revocations that the state has lost."""
+        """Writes back token revocations that storage has lost but this master or a node knows."""
         for tenant, generation in self._master.revocations()[1].items():
             if generation > self._generations.get(tenant, 0):
                 await self._wait_for(state.put_generation, tenant, generation)
@@ -244,8 +265,10 @@ async def _readable(descriptor: int, timeout_s: float) -> None:
 
 
 def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
-    """What to write back into a restored state. If that is not older than this master's knowledge,
-    others have written to it since, and it only gets the quotas that it lacks.
+    """Returns the quotas to write back after etcd has lost data.
+
+    If etcd's data is older than this master's, the `known` quotas replace it. Otherwise another
+    master has written since the loss, and only missing quotas are added.
     """
     if not synced.older:
         return {name: quota for name, quota in known.items() if name not in synced.quotas}

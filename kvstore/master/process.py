@@ -1,6 +1,7 @@
-"""The master in a process of its own, from listening to stopped.
+"""Starts, runs and stops the master process.
 
-What it loses with its process the nodes report again, but for what state.py keeps.
+The C++ server's threads serve clients and nodes. One asyncio loop handles gRPC, admin calls and
+timers. Only the data in state.py survives a restart; the nodes report everything else again.
 """
 
 from __future__ import annotations
@@ -77,24 +78,25 @@ MESSAGE_BYTES_MAX: Final = 64 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MasterOptions:
-    """Options of `kvstore master`. Raises InvalidArgument.
+    """The options of `kvstore master`. Raises InvalidArgument if they are inconsistent.
 
-    listen: for clients and nodes; port 0 takes a free one.
-    token_file: file of the secret they prove; required beyond loopback.
-    grpc: where gRPC is served, for tools, routers and other languages; empty: nowhere.
-    tls_cert, tls_key: PEM files for gRPC, which may be renewed; needed beyond loopback.
-    tls_client_ca: PEM file of who signs callers' certificates. Every caller then needs one, and no
-        token.
-    grpc_auth_loopback: gRPC wants the token from this host too.
-    grpc_open: gRPC wants no token from anybody.
-    metrics: address of a page for Prometheus; None: none.
-    suspect_s: silence after which a node is read last. strike_off_s: then it is forgotten.
-    repair_s: silence after which a suspect's replicas are restored on other nodes.
-    metrics_tenants: the metrics port shows tenants' names also without the token.
-    state: the file in which a single master keeps quotas, revocations and versions.
-    etcd, etcd_prefix: endpoints and key prefix where several masters keep them.
-    etcd_tls: PEM files of etcd's CA, and of this master's certificate and key.
-    etcd_user: who this master is to an etcd with authentication.
+    listen: the addresses for clients and nodes. Port 0 picks a free port.
+    token_file: the file with the cluster's token, required for non-loopback addresses.
+    grpc: the gRPC address for tools and routers. An empty string disables gRPC.
+    tls_cert, tls_key: PEM files for gRPC, required for a non-loopback address. They can be renewed
+        without a restart.
+    tls_client_ca: the CA for client certificates, which gRPC then requires instead of a token.
+    grpc_auth_loopback: whether gRPC requires the token from local callers too.
+    grpc_open: whether gRPC accepts all callers without a token.
+    metrics: the address of the Prometheus endpoint, or None to disable it.
+    suspect_s: the seconds of silence after which a node is suspect and is read last.
+    strike_off_s: the seconds of silence after which a node's membership expires.
+    repair_s: the seconds of silence after which a node's replicas are rebuilt on other nodes.
+    metrics_tenants: whether the metrics port shows tenant names without the token.
+    state: the file in which a single master keeps its persistent state.
+    etcd, etcd_prefix: the endpoints and key prefix at which several masters share that state.
+    etcd_tls: the PEM files of etcd's CA, this master's certificate, and its key.
+    etcd_user: the credentials for an etcd with authentication.
     """
 
     listen: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
@@ -157,9 +159,10 @@ def run_master(
     until_eof: bool = False,
     environment: Mapping[str, str] | None = None,
 ) -> None:
-    """Serves until SIGTERM or SIGINT, or the end of stdin (`until_eof`).
+    """Runs a master until SIGTERM or SIGINT, or until stdin closes if `until_eof` is set.
 
-    `out` gets the addresses, one a line, that of gRPC last, once they are listened on.
+    Once the master is listening, its addresses are printed to `out`, one per line, with the gRPC
+    address last.
     """
     asyncio.run(_run(options, environment or {}, out, Log(err, "text", "master"), until_eof))
 
@@ -236,14 +239,14 @@ async def _run(
 
     def tick() -> None:
         if syncing.done():
-            syncing.result()  # A master that no longer follows its state must not go on.
+            syncing.result()  # If the state sync task has crashed, its error stops the master.
         if options.etcd:
             master.note_awake()
         for number, address in master.tick():
             log.write("warning", "node struck off", {"node": number, "address": address})
         watch.tick()
         log.write_events(())
-        # The nodes' first reports bring all bytes that they have ever moved.
+        # Sampling waits for the nodes' first reports, whose lifetime totals would show as a spike.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
 
@@ -268,7 +271,8 @@ async def _run(
     ) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
-        if not until_eof:  # Such a master is a child of another program, whose unit this is.
+        # With --stop-on-eof the master is a child process, and the systemd unit is its parent's.
+        if not until_eof:
             notify_ready(environment, log)
         await _until_stopped(tick, until_eof)
     syncing.cancel()
@@ -308,7 +312,7 @@ def _answer_calls(
 
     for call in master.take_calls():
         task = asyncio.create_task(answer(*call))
-        running.add(task)  # The loop keeps only weak references.
+        running.add(task)  # asyncio keeps only weak references to tasks.
         task.add_done_callback(running.discard)
 
 
@@ -320,7 +324,8 @@ async def _until_stopped(tick: Callable[[], None], until_eof: bool) -> None:
     if until_eof:
         try:
             loop.add_reader(STDIN, _look_for_eof, stopping)
-        except PermissionError:  # epoll refuses /dev/null and files, whose end is at hand.
+        except PermissionError:
+            # epoll rejects /dev/null and regular files, so such a stdin counts as closed.
             stopping.set()
     while not stopping.is_set():
         tick()
@@ -342,12 +347,13 @@ def _log_events(server: _core.Server, log: Log) -> None:
 async def _serve_grpc(
     options: MasterOptions, service: Service, checks: list[Access], addresses: list[str], log: Log
 ) -> grpc.aio.Server:
-    """Adds its address to the others."""
+    """Starts the gRPC server, and appends its bound address to `addresses`."""
     face = grpc.aio.server(
         interceptors=checks,
         options=[
             ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-            ("grpc.so_reuseport", 0),  # else a second master would share the port unasked
+            # With SO_REUSEPORT, a second master could silently bind the same port.
+            ("grpc.so_reuseport", 0),
         ],
     )
     pb_grpc.add_MasterServicer_to_server(service, face)
@@ -368,5 +374,5 @@ def _listen(server: grpc.aio.Server, options: MasterOptions, log: Log) -> int:
             return int(server.add_insecure_port(options.grpc))
         files = Certificates(options.tls_cert, options.tls_key, options.tls_client_ca, log)
         return int(server.add_secure_port(options.grpc, files.credentials()))
-    except RuntimeError as error:  # gRPC's word for a port that is taken
+    except RuntimeError as error:  # gRPC raises RuntimeError if the port is in use.
         raise CannotListen(f"cannot listen on {options.grpc}: {error}") from None

@@ -1,5 +1,7 @@
-"""Keeps counters from falling when a namespace ends that was one part of their sum. Prometheus
-would take the fall for a restart, and count the rest of the sum again. Threads: any.
+"""Keeps Prometheus counters monotonic when they are sums over namespaces.
+
+Such a sum falls when a namespace disappears. Prometheus would take that for a counter reset, and
+count the remainder again. Any thread may call `adjust`.
 """
 
 from __future__ import annotations
@@ -10,14 +12,15 @@ from typing import Any
 
 
 class RisingCounters:
-    """It remembers only the series of the last scrape."""
+    """Hides decreases of Prometheus counters. A series missing from a scrape is forgotten."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._last: dict[tuple[str, ...], tuple[float, float]] = {}  # as summed, and as shown
+        # `_last` maps each series to its raw value and its exported value at the last scrape.
+        self._last: dict[tuple[str, ...], tuple[float, float]] = {}
 
     def adjust(self, families: Iterable[Any]) -> list[Any]:
-        """Returns these metrics, with each counter raised by all that it has fallen."""
+        """Returns the metrics with each counter adjusted so that it never decreases."""
         with self._lock:
             families = list(families)
             last, self._last = self._last, {}

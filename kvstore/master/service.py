@@ -1,6 +1,7 @@
-"""The master's gRPC face and its figures: messages become calls of the core's master, and back.
+"""The master's gRPC API, which translates requests into calls to the C++ master.
 
-One event loop serves everybody. Wrong arguments end a call with INVALID_ARGUMENT and their name.
+One event loop serves all calls. A bad argument fails the call with INVALID_ARGUMENT and a message
+that names the argument.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ from kvstore.types import KEY_BYTES
 
 KEYS_MAX: Final = 65536
 REPLICAS_MAX: Final = 64
-ANSWER_S: Final = 0.1  # left for the answer
+ANSWER_S: Final = 0.1  # This much of a call's deadline is reserved for sending the reply.
 POLL_S: Final = 0.02
-Context: TypeAlias = Any  # grpc.aio.ServicerContext, which has no types
+Context: TypeAlias = Any  # This alias stands for grpc.aio.ServicerContext, which is untyped.
 
 
 class Service(pb_grpc.MasterServicer):
-    """Its figures may be read from any thread."""
+    """Implements the master's gRPC methods. `figures` may be called from any thread."""
 
     def __init__(self, master: _core.Master, tenants: Tenants) -> None:
         self._master, self._tenants = master, tenants
         self._ready = False
 
     def figures(self) -> Iterator[Any]:
-        """For Prometheus."""
+        """Yields the master's Prometheus metrics about its nodes and its index."""
         keys, index_bytes = self._master.usage()
         requested, hits = self._master.matched()
         sums = {"keys": keys, "index_bytes": index_bytes, "requested": requested, "hits": hits}
@@ -50,12 +51,14 @@ class Service(pb_grpc.MasterServicer):
         yield slow_figure({node.address: node.slow for node in nodes})
 
     def unready(self) -> str:
-        """Why the master is not ready yet. A node that joins later does not change that."""
+        """Returns why the master is not ready yet, or "" if it is. Once ready, the master stays
+        ready even while new nodes join.
+        """
         self._ready = self._ready or self._master.settled()
         return "" if self._ready else "it waits for the nodes' first reports"
 
     async def Register(self, request: Any, context: Context) -> Any:
-        """A node joins, or comes back."""
+        """Adds a new or returning node to the cluster."""
         try:
             split_address(request.address, "address")
         except InvalidArgument as error:
@@ -73,12 +76,12 @@ class Service(pb_grpc.MasterServicer):
         return pb.RegisterReply(node=found[0])
 
     async def ListNodes(self, request: Any, context: Context) -> Any:
-        """The node map."""
+        """Returns the cluster's nodes and the version of that list."""
         version = self._master.member_changes()
         return pb.ListNodesReply(nodes=map(_to_message, members(self._master)), version=version)
 
     async def Report(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """What a node holds, stripe by stripe, for as long as it lives."""
+        """Applies a node's stream of block reports to the index, and acknowledges each report."""
         taken = 0
         async for reported in requests:
             node, used_bytes = reported.node, reported.used_bytes
@@ -102,7 +105,7 @@ class Service(pb_grpc.MasterServicer):
             yield pb.ReportReply(reports=taken)
 
     async def MatchPrefix(self, request: Any, context: Context) -> Any:
-        """How far each node holds a chain."""
+        """Returns how many leading blocks of the requested prefix each node holds."""
         await _check_keys(context, request.keys)
         runs = self._master.match(request.keys)
         return pb.MatchPrefixReply(
@@ -110,7 +113,7 @@ class Service(pb_grpc.MasterServicer):
         )
 
     async def Locate(self, request: Any, context: Context) -> Any:
-        """The nodes of each key."""
+        """Returns the nodes that hold each key."""
         await _check_keys(context, request.keys)
         located = self._master.locate(request.keys)
         return pb.LocateReply(
@@ -118,7 +121,7 @@ class Service(pb_grpc.MasterServicer):
         )
 
     async def Place(self, request: Any, context: Context) -> Any:
-        """Where a new chain should go."""
+        """Returns the nodes on which a new block chain should be stored."""
         if len(request.key) != KEY_BYTES:
             await _refuse(context, f"key has {len(request.key)} bytes, not {KEY_BYTES}")
         if request.replicas > REPLICAS_MAX:
@@ -128,7 +131,7 @@ class Service(pb_grpc.MasterServicer):
         )
 
     async def Replicate(self, request: Any, context: Context) -> Any:
-        """Orders copies of blocks; it does not wait for them."""
+        """Schedules copies of blocks between nodes, without waiting for them to finish."""
         await _check_keys(context, request.keys)
         if request.replicas > REPLICAS_MAX or bool(request.node) == bool(request.replicas):
             await _refuse(context, f"give either node, or replicas from 1 to {REPLICAS_MAX}")
@@ -140,7 +143,7 @@ class Service(pb_grpc.MasterServicer):
         return pb.ReplicateReply(ordered=ordered)
 
     async def ListNamespaces(self, request: Any, context: Context) -> Any:
-        """Whose blocks the nodes hold."""
+        """Returns the namespaces that the caller may see, with their usage."""
         fields = ("spec", "version", "nodes", "tenant", "model", *COUNTS)
         return pb.ListNamespacesReply(
             namespaces=[
@@ -152,7 +155,7 @@ class Service(pb_grpc.MasterServicer):
         )
 
     async def ClearNamespace(self, request: Any, context: Context) -> Any:
-        """All nodes forget a namespace's blocks; those that do not answer, when they are back."""
+        """Removes a namespace's blocks from all nodes. Offline nodes do so when they return."""
         within_s = (context.time_remaining() or _core.timing_s("admin_clear")) - ANSWER_S
         try:
             version, behind = await self._tenants.clear(request.id, CALLER.get(), within_s)
@@ -163,11 +166,11 @@ class Service(pb_grpc.MasterServicer):
         return pb.ClearNamespaceReply(version=version, behind=behind)
 
     async def Events(self, request: Any, context: Context) -> AsyncIterator[Any]:
-        """What is held, and then every change, for as long as the client listens."""
+        """Streams a snapshot of the index and then every change, until the client disconnects."""
         follower = self._master.follow()
         while True:
             changes = follower.take()
-            if changes is None:  # the first time, or it was too slow
+            if changes is None:  # A new subscriber, or one that fell behind, gets a snapshot.
                 yield pb.Change(anew=True)
                 for table in range(_core.INDEX_TABLES):
                     for change in self._master.list_table(table):
@@ -180,7 +183,7 @@ class Service(pb_grpc.MasterServicer):
             await asyncio.sleep(POLL_S)
 
     async def GetStatistics(self, request: Any, context: Context) -> Any:
-        """Sums over the cluster."""
+        """Returns cluster-wide totals of keys, memory and nodes."""
         keys, index_bytes = self._master.usage()
         nodes = members(self._master)
         return pb.GetStatisticsReply(

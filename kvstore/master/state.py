@@ -1,8 +1,9 @@
-"""What must outlive a master: the namespaces' versions, the tenants' quotas and revocations, and
-the roster of members (cpp/master/member_records.h). A single master keeps them in a file; several keep them
-in etcd (etcd.py), which also says who leads.
+"""The state that survives a master's restart: namespace versions, quotas, token revocations and
+membership (cpp/master/member_records.h).
 
-Threads: one at a time. Every call may block, and raises StateUnavailable.
+A single master keeps this state in a file. Several masters share it in etcd (etcd.py), which also
+elects their leader. Only one thread may call a `State` at a time. Any call may block, or raise
+StateUnavailable.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ FILE_FORMAT: Final = 1
 
 
 class StateUnavailable(KvstoreError):
-    """The state cannot be read or written now."""
+    """The master cannot currently read or write its state in etcd or the state file."""
 
 
 class StateFull(StateUnavailable):
-    """The state can be read, but has no room for writes."""
+    """etcd is out of space, so the master's state can be read but not written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """A tenant's payload bytes in the whole cluster, replicas included. None has no bound."""
+    """A tenant's cluster-wide limits in payload bytes, replicas included. None means unlimited."""
 
     dram: int | None = None
     ssd: int | None = None
@@ -49,55 +50,63 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """The state as it is stored. The times are nanoseconds of the monotonic clock."""
+    """The result of reading the persistent state. Times are nanoseconds on the monotonic clock."""
 
-    versions: dict[bytes, int]  # those that may have changed
+    versions: dict[bytes, int]  # Unchanged namespace versions may be omitted unless `whole` is set.
     quotas: dict[str, Quota]
-    generations: dict[str, int]  # of the tenants whose token was revoked
+    generations: dict[str, int]  # Only tenants whose token was revoked have a generation.
     term: int = 0
     leads_until: int = FOR_EVER
-    holds_until: int = FOR_EVER  # Later, a clear by another master may have been missed.
-    whole: bool = True  # `versions` has all that are stored.
-    rewound: bool = False  # The store has lost what it had at the last sync.
-    older: bool = False  # It has also seen fewer writes than this master, whose quotas are newer.
-    behind: bool = False  # Another master hears more of the nodes.
-    roster: dict[str, bytes] = field(default_factory=dict)  # all of it
-    leader: str = ""  # its host and address, in etcd
-    refusal: str = ""  # If the state has refused a write of this sync, it says why.
+    # After this time the namespace versions may be stale, since another master may have cleared.
+    holds_until: int = FOR_EVER
+    whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
+    rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.
+    # `older` means that etcd's data predates this master's, so this master's quotas win.
+    older: bool = False
+    behind: bool = False  # A master is behind if another one hears from more nodes.
+    # `roster` contains all stored membership records, including unchanged ones.
+    roster: dict[str, bytes] = field(default_factory=dict)
+    leader: str = ""  # `leader` has the leader's host and address as stored in etcd.
+    refusal: str = ""  # If etcd rejected a write during this sync, `refusal` has the error.
     other_masters: tuple[MasterStanding, ...] = ()
 
 
 class State(Protocol):
-    """Where the state is stored."""
+    """The interface to a master's persistent storage, which is a file or etcd."""
 
     def sync(self, nodes: int) -> Synced:
-        """Reads it, and leads if nobody does. This master hears so many nodes."""
+        """Reads the state, and takes the leadership if it is vacant. `nodes` is the number of nodes
+        that currently report to this master.
+        """
 
     def put_version(self, namespace: bytes, version: int) -> None:
-        """A higher version that is stored already stays."""
+        """Stores a namespace's version, unless a higher one is already stored."""
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """One without any bound is removed."""
+        """Stores a tenant's quota, or deletes it if it sets no limit."""
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """Revokes the tenant's tokens before it. A higher one that is stored already stays."""
+        """Stores a tenant's token generation, which revokes all earlier tokens. The stored
+        generation never decreases.
+        """
 
     def put_membership(self, writes: dict[str, bytes | None]) -> None:
-        """They take effect in their order. None deletes a key."""
+        """Writes membership records in the given order. A value of None deletes the record."""
 
     def close(self) -> None:
-        """Lets another master lead."""
+        """Gives up the leadership, so that another master can take over."""
 
 
 class FileState:
-    """A JSON file, which is made if it is missing. Raises InvalidArgument.
+    """Implements `State` on a JSON file, which is created if missing. Raises InvalidArgument.
 
-    A lock on a file beside it keeps other masters out until this object is gone, since each would
-    overwrite the other's changes. The file itself cannot carry the lock: each write replaces it.
+    While this object lives, it locks PATH.lock, so that two masters cannot overwrite each other's
+    changes. The state file itself cannot be locked, because each write replaces it.
     """
 
     def __init__(self, path: Path) -> None:
-        self._path = Path(os.path.realpath(path))  # A link to it is the same state.
+        # Symlinks are resolved so that all paths to one state file use the same lock.
+        self._path = Path(os.path.realpath(path))
         try:
             self._lock()
             exists = self._path.exists()
@@ -148,33 +157,33 @@ class FileState:
         self._state = state
 
     def sync(self, nodes: int) -> Synced:  # noqa: ARG002 - there is no other master
-        """The only master leads for ever."""
+        """Returns the state as last written. A master with a state file is always the leader."""
         return self._state
 
     def put_version(self, namespace: bytes, version: int) -> None:
-        """See `State`."""
+        """Writes a namespace's version to the file if it is higher than the stored one."""
         if version > self._state.versions.get(namespace, 0):
             self._write(replace(self._state, versions={**self._state.versions, namespace: version}))
 
     def put_quota(self, tenant: str, quota: Quota) -> None:
-        """See `State`."""
+        """Writes a tenant's quota to the file, or deletes it if it sets no limit."""
         quotas = {**self._state.quotas, tenant: quota}
         bounded = {name: of for name, of in quotas.items() if of != Quota()}
         self._write(replace(self._state, quotas=bounded))
 
     def put_generation(self, tenant: str, generation: int) -> None:
-        """See `State`."""
+        """Writes a tenant's token generation to the file if it is higher than the stored one."""
         if generation > (generations := self._state.generations).get(tenant, 0):
             self._write(replace(self._state, generations={**generations, tenant: generation}))
 
     def put_membership(self, writes: dict[str, bytes | None]) -> None:
-        """See `State`."""
+        """Writes membership records to the file. A value of None deletes the record."""
         merged = {**self._state.roster, **writes}
         roster = {key: value for key, value in merged.items() if value is not None}
         self._write(replace(self._state, roster=roster))
 
     def close(self) -> None:
-        """The lock stays, since a write may still be under way."""
+        """Does nothing. The file lock is kept, because a write may still be in progress."""
 
 
 def _read(stored: Any) -> Synced:

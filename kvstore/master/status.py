@@ -1,4 +1,4 @@
-"""The master's read-only status page: one HTML document, without scripts or outside resources."""
+"""Renders the master's read-only status page as HTML without scripts or external resources."""
 
 from __future__ import annotations
 
@@ -60,33 +60,36 @@ article td:first-child { white-space: nowrap; text-align: right; vertical-align:
 
 
 class Sample(NamedTuple):
-    """Counters at one moment, and the lowest eviction age of the nodes that are full."""
+    """A snapshot of the cluster's counters for the status page's charts. `age_s` is the lowest
+    eviction age among the full nodes.
+    """
 
     time_s: float
     tokens: float
     saved_tokens: float
-    prompt_tokens: Mapping[str, int]  # by source
+    prompt_tokens: Mapping[str, int]  # The keys are "engine", "store" and "computed".
     read_bytes: float
     put_bytes: float
     age_s: float | None
-    matches: Sequence[int]  # by the buckets of their latency
+    matches: Sequence[int]  # Each entry counts the prefix matches in one latency bucket.
 
 
 class History:
-    """The last ten minutes. One thread adds, any reads."""
+    """Keeps the last ten minutes of chart samples. One thread adds them, and any thread may
+    read."""
 
     def __init__(self) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES)
 
     def tick(self, read: Callable[[float], Sample]) -> None:
-        """Takes a sample if one is due."""
+        """Appends a sample from `read` if SAMPLE_S has passed since the previous one."""
         now = time.monotonic()
         if not self.samples or now - self.samples[-1].time_s >= SAMPLE_S:
             self.samples.append(read(now))
 
 
 class Html(str):
-    """Markup that this module has made. Any other text is escaped."""
+    """A string of trusted HTML. Table cells of any other string type are escaped."""
 
     __slots__ = ()
 
@@ -94,7 +97,9 @@ class Html(str):
 def status_page(
     watch: HealthWatch, summary: Mapping[str, Any], demand: Demand, history: History, names: bool
 ) -> str:
-    """`summary` is that of `Tenants`. Without `names`, tenants are numbered and models left out."""
+    """Renders the status page. `summary` comes from `Tenants.summary()`. If `names` is false,
+    tenants appear as numbers and model names are hidden.
+    """
     hidden = "" if names else '<p>Names need <a href="/status?names">the cluster\'s token</a>.</p>'
     masters = ((each.address, each.role, each.version) for each in watch.masters())
     return f"""<!doctype html><html lang=en><meta charset=utf-8><meta http-equiv=refresh content=5>
@@ -119,7 +124,7 @@ def _verdict(problems: Sequence[Problem]) -> str:
 
 
 def _unbroken(text: str) -> str:
-    """A browser would break a host's name or a flag at a hyphen."""
+    """Escapes text, and keeps browsers from breaking host names and flags at their hyphens."""
     words = escape(text).split(" ")
     return " ".join(f"<span>{word}</span>" if "-" in word else word for word in words)
 
@@ -202,7 +207,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
         return word if is_planned else Html(f"<span class=bad>{word}</span>")
 
     def tiers(node: Mapping[str, Any]) -> tuple[str, str]:
-        if node["suspect"] or node["absent"]:  # Its last report says nothing of its room now.
+        if node["suspect"] or node["absent"]:  # A silent node's usage is stale, so it is hidden.
             return "", ""
         ssd = _fill(node["disk_bytes"], node["disk_capacity_bytes"] or None, none="")
         if node["disks_off"]:
@@ -238,7 +243,7 @@ def _tenants(summary: Mapping[str, Any], names: bool) -> str:
     def models(tenant: str) -> str:
         own = {space["model"] for space in summary["namespaces"] if space["tenant"] == tenant}
         own.difference_update(OWN_MODELS)
-        own.discard("")  # Nobody has named such a namespace since its node's start.
+        own.discard("")  # A restored namespace has no model name until a client opens it.
         return _wrapped(sorted(own)) if names else str(len(own))
 
     rows = (
@@ -259,7 +264,7 @@ def _tenants(summary: Mapping[str, Any], names: bool) -> str:
 
 
 def _wrapped(names: Sequence[str]) -> str:
-    """No other cell breaks its line."""
+    """Formats names as a table cell that may wrap over several lines, unlike the other cells."""
     return Html(f"<div class=names>{escape(listed(names))}</div>")
 
 
@@ -267,7 +272,7 @@ def _fill(used: int, most: int | None, none: str = "0 B") -> str:
     if most is None:
         return size_text(used) if used else none
     text = f"{size_text(used)} of {size_text(most)}"
-    if used > most:  # A meter is red where its value is high and its optimum low.
+    if used > most:  # Over the limit, these attributes make the browser draw a full red meter.
         meter = '<meter value="1" low="0.4" high="0.5" optimum="0"></meter>'
         return Html(f"{meter}<span class=bad>{text}</span>")
     return Html(f'<meter value="{used}" max="{max(most, 1)}"></meter>{text}')
@@ -304,7 +309,9 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """A number for `scale` is the base of a round top. A named series shows its last value."""
+        """Renders one chart, with the latest value of each named series in the caption. `scale` is
+        the y axis, or the base (2 or 10) for rounding the top of an automatic axis.
+        """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
         if isinstance(scale, int):
@@ -323,7 +330,7 @@ def _charts(samples: deque[Sample]) -> str:
         (at, min(1, max(0, b.saved_tokens - a.saved_tokens) / (b.tokens - a.tokens)))
         for at, a, b in steps
         if b.tokens > a.tokens
-    ]  # The sums fall when another master ends, and a failed read may count a step late.
+    ]  # Ratios are clamped, since totals drop when a master exits and failed reads count late.
     ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
     p50, p99 = (
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
@@ -353,7 +360,9 @@ def _shares(earlier: Sample, later: Sample) -> dict[str, float]:
 
 
 def _latency_s(earlier: Sample, later: Sample, share: float) -> float:
-    """The bound of the bucket in which this share of the step's matches is reached."""
+    """Returns the `share` quantile of the match latency between two samples, as the upper bound of
+    its histogram bucket.
+    """
     sums = list(accumulate(b - a for a, b in zip(earlier.matches, later.matches, strict=True)))
     bucket = next(at for at, count in enumerate(sums) if count >= share * sums[-1])
     return _core.LATENCY_BOUNDS_NS[min(bucket, len(_core.LATENCY_BOUNDS_NS) - 1)] / 1e9

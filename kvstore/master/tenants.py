@@ -1,6 +1,7 @@
-"""Tenants and namespaces as the master shows and changes them, for gRPC and for the tools.
+"""Lists tenants and namespaces, and clears namespaces, for gRPC and the command line.
 
-A caller's `tenant` is that of its token, and empty for the cluster's, which may do everything.
+A `tenant` argument is the tenant of the caller's token. It is empty for the cluster's token, which
+has full access.
 """
 
 from __future__ import annotations
@@ -25,18 +26,19 @@ COUNTS: Final = (
     *("blocks", "dram_bytes", "ssd_bytes", "pinned_bytes"),
     *("requested", "hits", "read_bytes", "put_bytes"),
 )
-SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")  # COUNTS are those that gRPC has too.
+# The eviction counters are not in COUNTS, because the gRPC API has no fields for them.
+SUMS: Final = (*COUNTS, "dram_evictions", "ssd_evictions")
 
 
 class Tenants:
-    """What reads may be called from any thread."""
+    """A master's view of tenants and namespaces. Any thread may call the read-only methods."""
 
     def __init__(self, master: _core.Master, leadership: Leadership, log: Log) -> None:
         self._master, self._leadership, self._log = master, leadership, log
 
     def namespaces(self, tenant: str = "", *, own: bool = False) -> list[dict[str, Any]]:
-        """Those that have blocks or clients. The matches are those of all masters, or
-        with `own` only this one's.
+        """Returns the namespaces that have blocks or clients. Their match counters cover all
+        masters, or only this master if `own` is set.
         """
         uses = {use[0]: use[1:] for use in self._master.uses(own)}
         found = []
@@ -58,7 +60,7 @@ class Tenants:
         return found
 
     def summary(self, tenant: str = "", *, own: bool = False) -> dict[str, Any]:
-        """Namespaces, tenants with their sums and quotas, and this master's standing."""
+        """Returns the namespaces, each tenant's totals and quotas, and this master's status."""
         spaces, quotas = self.namespaces(tenant, own=own), self._leadership.quotas
         _, revoked = self._master.revocations()
         names = {space["tenant"] for space in spaces} | quotas.keys() | revoked.keys()
@@ -96,8 +98,8 @@ class Tenants:
             tenant["hit_ratio"] = hit_ratio_of(by_tenant[name])
 
     async def clear(self, name: bytes, tenant: str, within_s: float) -> tuple[int, list[int]]:
-        """The new version, and the nodes that have not cleared in time. Raises InvalidArgument and
-        StateUnavailable.
+        """Clears a namespace. Returns its new version, and the nodes that have not confirmed the
+        clear after `within_s`. Raises InvalidArgument and StateUnavailable.
         """
         if name.hex() not in [space["id"] for space in self.namespaces(tenant)]:
             raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
@@ -114,7 +116,7 @@ class Tenants:
         return version, self._behind(name)
 
     def unreached(self, name: bytes) -> list[Node]:
-        """The nodes from which clients may still read an older version of the namespace."""
+        """Returns the nodes from which clients may still read the blocks of a cleared namespace."""
         behind = self._behind(name)
         present = (node for node in members(self._master) if not node.state["absent"])
         return [node for node in present if node.suspect or node.number in behind]
