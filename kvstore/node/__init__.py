@@ -1,1 +1,1 @@
-"""The program `kvstore node`: `options` says what it serves, `process` is its life."""
+"""The Python shell of `kvstore node`. `options` validates its settings, and `process` runs it."""

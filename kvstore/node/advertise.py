@@ -1,4 +1,4 @@
-"""The addresses that `--advertise` stands for on this host."""
+"""Resolves `--advertise` to this host's addresses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from kvstore.errors import InvalidArgument
 
 
 def expand(advertise: str, listen: Sequence[str]) -> list[str]:
-    """Replaces names of NICs and subnets by addresses, one for each NIC. Raises InvalidArgument."""
+    """Expands the NIC names and subnets in `advertise` to HOST:PORT addresses, one per NIC. Raises
+    InvalidArgument.
+    """
     addresses: list[str] = []
     for item in (each.lstrip(" ") for each in advertise.split(",")):
         if item and (":" not in item or "/" in item):

@@ -1,6 +1,6 @@
-"""Watches the free space beside a node's SSD folders, for the verdict on health.
+"""Watches the free space on the file systems of a node's SSD folders, for the health report.
 
-Threads: it has its own, since a file system that hangs must not hold up the node.
+The check runs in its own thread, so that a hanging file system cannot block the node.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from pathlib import Path
 from typing import Final
 
 LOOK_S: Final = 1.0
-FREE_BYTES_MIN: Final = 1 << 20  # The blocks' file is allocated at the start, but a journal grows.
+# The block file is preallocated, but the journal needs free space to grow.
+FREE_BYTES_MIN: Final = 1 << 20
 
 
 @contextmanager
 def watching_space(folders: Sequence[Path], report: Callable[[int], None]) -> Iterator[None]:
-    """Reports each second how many of the folders are on a full file system."""
+    """Calls `report` every second with the number of folders whose file system is full."""
     over = threading.Event()
 
     def watch() -> None:
@@ -36,6 +37,6 @@ def watching_space(folders: Sequence[Path], report: Callable[[int], None]) -> It
 def _is_full(folder: Path) -> bool:
     try:
         space = os.statvfs(folder)
-    except OSError:  # The SSD tier reports a disk that is missing or has failed.
+    except OSError:  # The SSD tier already reports missing and failed disks.
         return False
     return space.f_blocks > 0 and space.f_bavail * space.f_frsize < FREE_BYTES_MIN

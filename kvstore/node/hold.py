@@ -1,7 +1,12 @@
-"""`kvstore hold`: a small process that holds one node's pool while that node restarts.
+"""`kvstore hold`: a small process that keeps a node's DRAM pool alive during a warm restart.
 
-It never reads the pool, and its three messages stay the same in every version, so an upgrade of the
-node need not restart it.
+1. The stopping node sends "ping" to check that the holder is running.
+2. The node sends "hold SECONDS" with the pool's two file descriptors, and exits after "done".
+3. The new node process sends "claim", and receives the descriptors with "done".
+4. The holder closes its copies after the claim, or when the time is up.
+
+The holder is single-threaded and never reads the pool. The protocol is the same in every release,
+so the holder can keep running while the node is upgraded.
 """
 
 from __future__ import annotations
@@ -57,7 +62,9 @@ class _Held:
 
 
 def run_holder(path: Path, *, out: TextIO, log: Log, until_eof: bool = False) -> None:
-    """Serves until SIGTERM or SIGINT, or the end of stdin. Raises CannotListen."""
+    """Runs the pool holder until SIGTERM or SIGINT, or until stdin closes if `until_eof` is set.
+    Raises CannotListen.
+    """
     held = _Held(log)
     make_free(path, "another holder; stop it, or name another path")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server, stop_signals() as signals:

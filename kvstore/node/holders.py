@@ -1,6 +1,7 @@
-"""Who holds a node's pool between two processes: systemd's fd store, or `kvstore hold`.
+"""Passes a node's DRAM pool to the next process through systemd's fd store or `kvstore hold`.
 
-A pool is two descriptors: its memory, and the manifest that says what is where (docs/restarts.md).
+A pool is passed as two file descriptors: its memory, and a manifest that lists where each block is
+stored (docs/restarts.md).
 """
 
 from __future__ import annotations
@@ -21,43 +22,50 @@ from kvstore.errors import InvalidArgument
 
 SYSTEMD: Final = "systemd"
 MESSAGE_BYTES: Final = 64
-CLAIM, HOLD, DONE = b"claim", b"hold", b"done"  # the messages of `kvstore hold`
-_NAMES: Final = ("kvstore-pool", "kvstore-manifest")  # in the fd store
-_FIRST_PASSED: Final = 3  # of the descriptors that systemd passes
+CLAIM, HOLD, DONE = b"claim", b"hold", b"done"  # Nodes exchange these messages with `kvstore hold`.
+# The pool's two file descriptors have these names in systemd's fd store.
+_NAMES: Final = ("kvstore-pool", "kvstore-manifest")
+_FIRST_PASSED: Final = 3  # systemd numbers the file descriptors that it passes from 3 upwards.
 
 
 def is_host_short_of_memory() -> bool:
-    """Whether a stop may be kubelet's eviction, which a kept pool would pass on to an engine."""
+    """Returns whether the host is nearly out of memory. In that case kubelet may be evicting the
+    node, and keeping the pool would make it evict an engine next.
+    """
     said = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/meminfo").read_text()))
     return int(said["MemAvailable"]) < min(512 << 10, int(said["MemTotal"]) // 50)
 
 
 class Holder(Protocol):
-    """Its calls raise OSError."""
+    """Keeps a node's DRAM pool alive during a warm restart. Every method may raise OSError."""
 
     def claim(self) -> list[int]:
-        """Takes the pool that it holds: two descriptors, or none."""
+        """Takes over the held pool. Returns its two file descriptors, or [] if none is held."""
 
     def reach(self) -> None:
-        """Returns if it is there."""
+        """Checks that the holder responds, and raises OSError if it does not."""
 
     def hold(self, pool: Sequence[int], seconds: float) -> None:
-        """Gives it a pool. The caller's descriptors stay open."""
+        """Passes a pool's file descriptors to the holder. The caller must still close its own."""
 
 
 def holder_at(place: str, environment: Mapping[str, str]) -> Holder:
-    """For "systemd", or the socket of `kvstore hold`. Raises InvalidArgument."""
+    """Returns the pool holder for `place`, which is "systemd" or the socket path of `kvstore hold`.
+    Raises InvalidArgument.
+    """
     return _Systemd(environment) if place == SYSTEMD else _Process(place)
 
 
 def is_same_user(connection: socket.socket) -> bool:
-    """A pool has every tenant's blocks, so it goes to no other user."""
+    """Returns whether the peer runs as this user. A pool contains every tenant's blocks, so it must
+    never be passed to another user.
+    """
     peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     return bool(struct.unpack("3i", peer)[1] == os.geteuid())
 
 
 def receive(connection: socket.socket) -> tuple[bytes, list[int]]:
-    """A message, and the pool that came with it, if a whole one did."""
+    """Receives a message and a pool's two file descriptors. The list is empty unless both came."""
     message, pool, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, len(_NAMES))
     if len(pool) == len(_NAMES):
         return message, pool
@@ -66,7 +74,7 @@ def receive(connection: socket.socket) -> tuple[bytes, list[int]]:
 
 
 def close_all(descriptors: Sequence[int]) -> None:
-    """Closes them."""
+    """Closes each file descriptor."""
     for descriptor in descriptors:
         os.close(descriptor)
 
@@ -114,7 +122,8 @@ class _Systemd:
 
     def claim(self) -> list[int]:
         found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
-        for name in found:  # Else the store would keep this memory after a crash.
+        # The pool is removed from systemd's fd store, which would otherwise keep it after a crash.
+        for name in found:
             notify(self._address, f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._wait_until_read()
         if len(found) == len(_NAMES):
@@ -128,7 +137,7 @@ class _Systemd:
     def hold(self, pool: Sequence[int], seconds: float) -> None:  # noqa: ARG002 - the unit's stop frees it
         for name, descriptor in zip(_NAMES, pool, strict=True):
             notify(self._address, f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", descriptor)
-        self._wait_until_read()  # systemd may drop the message of a process that has ended.
+        self._wait_until_read()  # systemd may drop a message whose sender has already exited.
 
     def _wait_until_read(self) -> None:
         ours, theirs = os.pipe()

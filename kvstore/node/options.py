@@ -1,4 +1,4 @@
-"""What a node in a process of its own is told, and what must hold before it listens."""
+"""Defines and validates the options of `kvstore node`."""
 
 from __future__ import annotations
 
@@ -23,44 +23,45 @@ from kvstore.errors import InvalidArgument
 from kvstore.node.advertise import expand
 
 PORT: Final = 7400
-SOCKET_PATH_BYTES_MAX: Final = 107  # what an address of a unix socket holds
+SOCKET_PATH_BYTES_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this length.
 PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
-KEEP_POOL_S_MAX: Final = 600.0  # By default a master forgets a silent node after this.
+# A restart must finish within the master's default timeout for removing a silent node.
+KEEP_POOL_S_MAX: Final = 600.0
 LOG_FORMATS: Final = ("text", "json")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """Options of `kvstore node`. Raises InvalidArgument naming the option, its value and the range.
+    """The options of `kvstore node`. An invalid value raises InvalidArgument.
 
-    memory: what is kept, and how.
-    listen: addresses; port 0 takes a free one. Without one, the unix socket alone.
-    socket: path of a unix socket, by which clients on this machine share the memory. None: one in
-        a folder of this user's own; empty: no socket.
-    token_file: file of the secret that clients prove; required beyond loopback.
-    io_threads: that serve connections; 0 chooses by the cores.
-    connections_max: a client has a handful; the rest is refused.
-    numa_node: run on its CPUs, and populate the pool beside them unless `numa` names nodes.
-    master: address of the master to join; it hears what this node holds. Several are separated
-        by commas, and a name with several IP addresses stands for as many.
-    advertise: address by which the cluster's clients reach this node. None: the first of `listen`
-        that other hosts can reach; for a wildcard, this machine's address on the way to the master.
-        Several are separated by commas, one for each NIC, and the first is the node's name.
-        A NIC's name or a subnet stands for this host's addresses there, with the port of `listen`.
-    copy_rate: bytes a second for copies to and from other nodes; 0 has no bound.
-    hot_fraction: share of the memory that further replicas of hot blocks may take.
-    pin_fraction: share of the memory that one tenant may pin.
-    metrics: address of a page for Prometheus. None: none.
-    ucx: let clients read this node's memory over UCX, by RDMA say. Its ports know no token: whoever
-        reaches them can read this process, so it is for networks of one's own.
-    stop_s: how long a drain and the requests under way may take when it is told to stop; then, with
-        an SSD, how long memory may take to be written there.
-    oom_score_adj: the process's, from -1000 to 1000. At 1000 the kernel kills the node before an
-        engine when memory runs out.
-    keep_pool: who holds the pool after a SIGTERM, for the next process on this host: "systemd", or
-        the socket of `kvstore hold`. None: nobody, and the node drains.
-    keep_pool_s: how long the pool is held, and the master puts off repairs.
+    memory: the options of the DRAM pool and the SSD tier.
+    listen: the TCP addresses. Port 0 picks a free port. If empty, only the unix socket is used.
+    socket: the path of the unix socket through which local clients get shared memory. None picks a
+        path in a private folder, and an empty string disables the socket.
+    token_file: the file with the token that clients need, required for non-loopback addresses.
+    io_threads: the number of threads that serve connections. 0 chooses by the CPU count.
+    connections_max: the connection limit. Each client uses a few connections.
+    numa_node: the NUMA node to run on. The pool is allocated there unless `memory.numa` is set.
+    master: the masters to join, separated by commas. A DNS name with several IP addresses counts as
+        one master per address.
+    advertise: the addresses at which clients reach this node, one per NIC and separated by commas.
+        The first identifies the node. A NIC name or a subnet expands to this host's addresses
+        there, with the port from `listen`. None derives the address from the non-loopback entries
+        of `listen`; for a wildcard, it is the local address of the route to the master.
+    copy_rate: the limit for copies between nodes, in bytes per second. 0 means unlimited.
+    hot_fraction: the share of the pool that extra replicas of hot blocks may use.
+    pin_fraction: the share of the pool that one tenant may pin.
+    metrics: the address of the Prometheus endpoint, or None to disable it.
+    ucx: whether clients may read over UCX (RDMA). UCX's ports check no token and expose this
+        process's memory, so use it only on a trusted network.
+    stop_s: the shutdown timeout for draining and for running requests. Writing the pool to the SSD
+        tier then gets the same time again.
+    oom_score_adj: the process's OOM score adjustment, from -1000 to 1000. At 1000 the kernel kills
+        the node rather than an engine when memory runs out.
+    keep_pool: the holder of the pool during a warm restart: "systemd", or the socket of `kvstore
+        hold`. With None, the node drains on SIGTERM instead.
+    keep_pool_s: how long the pool is held, and how long the master postpones repairs.
     """
 
     memory: StoreOptions = field(default_factory=lambda: StoreOptions(policy=NODE_POLICY))
@@ -85,29 +86,31 @@ class NodeOptions:
 
     @property
     def pool(self) -> StoreOptions:
-        """`memory` as the other options leave it. UCX registers the whole pool at the start."""
+        """Returns the `memory` options, adjusted for `numa_node` and `ucx`. With UCX the pool
+        cannot grow on demand, because all of it is registered at startup.
+        """
         near_cpus = self.numa_node is not None and self.memory.numa == "auto"
         numa = "local" if near_cpus else self.memory.numa
         return replace(self.memory, numa=numa, grow=self.memory.grow and not self.ucx)
 
     @property
     def in_cluster(self) -> bool:
-        """Whether it has a master."""
+        """Returns whether the node is configured to join a master."""
         return self.master is not None
 
     @property
     def advertised(self) -> list[str]:
-        """The addresses of `advertise`."""
+        """Returns the comma-separated `advertise` addresses as a list."""
         return split_addresses(self.advertise, "advertise") if self.advertise else []
 
     @property
     def keep_pool_ns(self) -> int:
-        """It is 0 if the pool is not kept."""
+        """Returns `keep_pool_s` in nanoseconds, or 0 if warm restart is disabled."""
         return int(self.keep_pool_s * 1e9) if self.keep_pool else 0
 
     @property
     def copy_rate_bytes(self) -> int:
-        """A second; 0 has no bound."""
+        """Returns `copy_rate` in bytes per second, where 0 means unlimited."""
         return 0 if self.copy_rate in (0, "0") else parse_bytes(self.copy_rate, "copy_rate")
 
     def __post_init__(self) -> None:
@@ -159,11 +162,11 @@ class NodeOptions:
             )
 
 
-# ---- what must hold before it listens ------------------------------------------------------------
+# ---- CPU affinity --------------------------------------------------------------------------------
 
 
 def numa_cpus(number: int, nodes: Path = Path("/sys/devices/system/node")) -> set[int]:
-    """CPUs of a NUMA node, as far as this process may use them. Raises InvalidArgument."""
+    """Returns the CPUs of a NUMA node that this process may use. Raises InvalidArgument."""
     known = sorted(int(path.name[4:]) for path in nodes.glob("node[0-9]*"))
     if number not in known:
         there = ", ".join(map(str, known)) or "none that this system names"

@@ -1,9 +1,10 @@
-"""A node in a process of its own, from listening to stopped.
+"""Starts, runs and stops the node process.
 
     options ──> Node, Server ──> listening ──> signal or end of stdin ──> stopping ──> stopped
 
-The core's threads serve; this one only waits in `poll`: for events to log, signals, and the end of
-stdin where it is asked for. The caller hands in environment and streams.
+The C++ core's threads serve all requests. The main thread only polls for events to log, for
+signals, and optionally for the end of stdin. The caller supplies the environment and the output
+streams.
 """
 
 from __future__ import annotations
@@ -46,12 +47,13 @@ from kvstore.tokens import Token
 if TYPE_CHECKING:
     from kvstore.journal import Journal
 
-SOCKET_PATH_MAX: Final = 107  # bytes, in Linux's sockaddr_un
+SOCKET_PATH_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this many bytes.
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
-DRAIN_SHARE: Final = 0.9  # of stop_s; the requests under way get the rest
+DRAIN_SHARE: Final = 0.9  # Draining gets this share of stop_s, and running requests get the rest.
 EXIT_STOPPED: Final = 0
-ECHO_S = 0.5  # `timeout` signals a process and then its group: so soon, that is no second signal
+# A repeated signal within this time is ignored, as timeout(1) signals both process and group.
+ECHO_S = 0.5
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
 NOTICES_POLL_MS: Final = 500
@@ -65,12 +67,14 @@ def run_node(
     err: TextIO,
     until_eof: bool = False,
 ) -> int:
-    """Serves until SIGTERM or SIGINT, or the end of stdin (`until_eof`); the exit code.
+    """Runs a node until SIGTERM or SIGINT, or until stdin closes if `until_eof` is set. Returns the
+    exit code. A second signal exits the process immediately.
 
-    `out` gets the addresses, one a line, once they are listened on. A second signal ends the
-    process at once. Raises InvalidArgument, CannotListen and NotEnoughMemory before it listens,
-    NotEnoughMemory after a stop if the pool could not be populated, and DiskUnavailable if a master
-    has found an SSD folder to be an outdated copy.
+    Once the node is listening, its addresses are printed to `out`, one per line.
+
+    Startup may raise InvalidArgument, CannotListen or NotEnoughMemory. A running node stops and
+    raises NotEnoughMemory if its pool cannot be populated, or DiskUnavailable if a master finds
+    that an SSD folder is an outdated copy.
     """
     log = Log(err, options.log_format)
     check_reach(options.listen, options.token_file)
@@ -79,7 +83,8 @@ def run_node(
         file, lambda level, words: log.write(level, "token", {"says": words}), server=True
     )
     if options.numa_node is not None:
-        os.sched_setaffinity(0, numa_cpus(options.numa_node))  # threads started from here on
+        # The CPU affinity is set early, because only threads started afterwards inherit it.
+        os.sched_setaffinity(0, numa_cpus(options.numa_node))
     _set_oom_score(options.oom_score_adj, log)
     holder = holder_at(options.keep_pool, environment) if options.keep_pool else None
     claimed: list[int] = []
@@ -102,16 +107,18 @@ def run_node(
         if_start_fails.callback(server.stop, 0)
         if holder and claimed:
             if_start_fails.callback(node.begin_keeping_pool)
-        addresses = server.addresses()[: len(options.listen)]  # the socket comes last
+        # The slice drops the unix socket, which the server lists after its TCP addresses.
+        addresses = server.addresses()[: len(options.listen)]
         _log_listening(node, server, options, addresses, path, log)
         with _monitoring(node, server, options, log):
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
             _join_masters(server, token, options)
             if_start_fails.pop_all()
-            if not until_eof:  # Such a node is a child of another program, whose unit this is.
+            # With --stop-on-eof the node is a child process, and the systemd unit is its parent's.
+            if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # The pool may have the blocks of an outdated disk, so it is neither kept nor drained.
+        # An outdated disk may have put removed blocks in DRAM, so skip warm restart and drain.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -155,7 +162,8 @@ def _monitoring(
     node: _core.Node, server: _core.Server, options: NodeOptions, log: Log
 ) -> Iterator[None]:
     """Serves the metrics and the readiness probe, and watches the disks' free space."""
-    figures = _core.Store(node, OWN_NAMESPACE, 1)  # The metrics ask the node as a client does.
+    # The metrics read the node's usage through an in-process client.
+    figures = _core.Store(node, OWN_NAMESPACE, 1)
     watched = options.memory.ssd_folders if options.in_cluster else ()
     with (
         watching_space(watched, server.set_disks_full),
@@ -209,7 +217,9 @@ def _raise_if_failed(node: _core.Node, outdated: list[str]) -> None:
 
 
 def _set_oom_score(adjustment: int, log: Log) -> None:
-    """The pool counts towards every process that maps it, so an engine looks larger than a node."""
+    """Sets oom_score_adj. Without it the OOM killer would pick an engine before the node, because
+    the shared pool counts towards every process that maps it.
+    """
     try:
         Path("/proc/self/oom_score_adj").write_text(str(adjustment))
     except OSError as error:
@@ -272,7 +282,7 @@ def _listen(
 
 @contextmanager
 def stop_signals() -> Iterator[int]:
-    """A descriptor that has a byte for each SIGTERM and SIGINT."""
+    """Yields a file descriptor from which each SIGTERM or SIGINT can be read as one byte."""
     read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     numbers = (signal.SIGTERM, signal.SIGINT)
     before = {number: signal.signal(number, lambda *_: None) for number in numbers}
@@ -288,7 +298,7 @@ def stop_signals() -> Iterator[int]:
 
 
 def _serve(node: _core.Node, server: _core.Server, log: Log, signals: int, until_eof: bool) -> str:
-    """Logs events until it is told to stop; by what."""
+    """Logs the server's events until the node has to stop, and returns the reason for stopping."""
     poller = select.poll()
     for descriptor in (server.event_fd(), signals, *([STDIN] if until_eof else [])):
         poller.register(descriptor, select.POLLIN)
@@ -315,8 +325,9 @@ def _stop(
     *,
     drains: bool,
 ) -> bool:
-    """Drains into the cluster, ends the requests under way, and saves what is in memory where there
-    is a disk for it; whether all requests ended in time. A second signal ends the process.
+    """Shuts the node down: drains it if `drains` is set, finishes running requests, and writes DRAM
+    to the SSD tier if there is one. Returns whether all requests finished in time. A second signal
+    exits the process immediately.
     """
     done = os.eventfd(0, os.EFD_CLOEXEC)
     outcome: list[bool | BaseException] = []
@@ -331,7 +342,7 @@ def _stop(
             if journal is not None:
                 journal.close(options.stop_s)
             outcome.append(in_time)
-        except BaseException as error:  # raised again by the caller
+        except BaseException as error:  # The main thread re-raises this error.
             outcome.append(error)
         os.eventfd_write(done, 1)
 
@@ -379,7 +390,7 @@ def _log_events(server: _core.Server, log: Log) -> None:
         log.write(level, "notice", {"says": words})
 
 
-# ---- a pool that outlives the process ------------------------------------------------------------
+# ---- warm restart --------------------------------------------------------------------------------
 
 
 def _holder_failed(event: str, error: Exception, options: NodeOptions, log: Log) -> None:
@@ -423,7 +434,9 @@ def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log)
 
 @contextmanager
 def _open_to_group(options: NodeOptions) -> Iterator[None]:
-    """Connecting needs the right to write. Where a token guards the socket, its group has that."""
+    """Sets the umask so that the owner's group can connect to the new unix socket, which takes
+    write permission. The umask is relaxed only if a token protects the socket.
+    """
     before = os.umask(0o077)
     os.umask(before if options.token_file is None else before & ~stat.S_IRWXG)
     try:
@@ -434,7 +447,14 @@ def _open_to_group(options: NodeOptions) -> Iterator[None]:
 
 @contextmanager
 def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log) -> Iterator[str]:
-    """The path to listen on, free of what nobody listens on any more; empty for none."""
+    """Removes stale sockets and yields the unix socket path to listen on, or "" if disabled.
+
+    The default socket folder stays locked until the caller is listening, to prevent this race:
+
+    1. Node A binds its socket, but has not called listen() yet.
+    2. Node B probes that socket, and the connection is refused.
+    3. B deletes the socket as stale, so no client can reach A through it.
+    """
     if options.socket is not None:
         path = Path(options.socket).absolute()
         if options.socket and not path.parent.is_dir():
@@ -444,7 +464,7 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
         yield str(path) if options.socket else ""
         return
     folder = _own_folder(environment)
-    with _locked(folder):  # who is about to listen there looks like one that died
+    with _locked(folder):
         for path in folder.glob("*.sock"):
             if _is_stale(path):
                 path.unlink(missing_ok=True)
@@ -456,7 +476,9 @@ def _socket_path(options: NodeOptions, environment: Mapping[str, str], log: Log)
 
 
 def _takes_sockets(runtime: Path) -> bool:
-    """After `su`, and in some containers, the runtime folder is another user's or read-only."""
+    """Returns whether XDG_RUNTIME_DIR can hold the node's socket. After `su`, and in some
+    containers, that folder is read-only or belongs to another user.
+    """
     longest = os.fsencode(runtime / "kvstore" / "pid-4194304.sock")
     return (
         runtime.is_absolute()
@@ -504,10 +526,10 @@ def _locked(folder: Path) -> Iterator[None]:
 def make_free(
     path: Path, rival: str = "another node; stop it, or give this one another --listen or --socket"
 ) -> None:
-    """Removes a socket nobody listens on. Raises CannotListen if anything else is there."""
+    """Removes a stale socket at `path`. Raises CannotListen for a live socket or any other file."""
     try:
         mode = path.lstat().st_mode
-    except OSError:  # nothing there, or listening will say why not
+    except OSError:  # Either the path is free, or bind() will report the error later.
         return
     if not stat.S_ISSOCK(mode):
         raise CannotListen(f"{path} exists and is no socket; remove it, or name another path")
@@ -523,6 +545,6 @@ def _is_stale(path: Path) -> bool:
             probe.connect(str(path))
         except ConnectionRefusedError:
             return True
-        except OSError:  # gone, not ours to judge, or too busy to answer
+        except OSError:  # A socket that is missing, inaccessible or busy does not count as stale.
             return False
     return False
