@@ -1,1 +1,1 @@
-"""What `kvstore doctor --gpu` measures. cli/doctor_gpu.py orders the steps and judges them."""
+"""The measurements of `kvstore doctor --gpu`, which cli/doctor_gpu.py runs and evaluates."""

@@ -1,6 +1,6 @@
-"""An engine's side of one GPU, played through CUDA's driver alone: its memory and its stream.
+"""Imitates an engine's GPU memory and CUDA stream, using only the CUDA driver API.
 
-Nothing is freed, since the process ends with the measurement. One thread.
+Nothing is freed, because the process exits after the measurement. Use from one thread only.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import numpy.typing as npt
 from kvstore.errors import DeviceFailed
 
 Bytes = npt.NDArray[np.uint8]
-_NON_BLOCKING: Final = 1  # of a stream
-_PORTABLE_MAPPED: Final = 3  # of pinned host memory
-_PINNED: Final = 1  # of a physical allocation
+_NON_BLOCKING: Final = 1  # This is CUDA's CU_STREAM_NON_BLOCKING.
+_PORTABLE_MAPPED: Final = 3  # These flags make pinned host memory portable and mapped into the GPU.
+_PINNED: Final = 1  # This is CUDA's CU_MEM_ALLOCATION_TYPE_PINNED.
 _ON_DEVICE: Final = 1
 _READ_WRITE: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceBytes:
-    """A strided view of a GPU's memory, as a store takes it."""
+    """A strided view of GPU memory, which a store reads through `__cuda_array_interface__`."""
 
     address: int
     shape: tuple[int, ...]
@@ -40,7 +40,7 @@ class DeviceBytes:
 
 
 class Gpu:
-    """Every method raises DeviceFailed with the driver's words."""
+    """One GPU and a CUDA stream on it. Methods raise DeviceFailed with the driver's message."""
 
     def __init__(self, number: int) -> None:
         self._library, self._number = ctypes.CDLL("libcuda.so.1"), number
@@ -49,7 +49,7 @@ class Gpu:
         self.stream = self._make("cuStreamCreate", _NON_BLOCKING)
 
     def _call(self, name: str, *arguments: Any) -> None:
-        # All arguments go in registers, so 64 bits suit the narrower ones too.
+        # All arguments are passed in registers, so c_uint64 also works for narrower integer types.
         words = [c_uint64(each) if isinstance(each, int) else each for each in arguments]
         if result := getattr(self._library, name)(*words):
             text = ctypes.c_char_p()
@@ -62,40 +62,44 @@ class Gpu:
         return made.value
 
     def free_bytes(self) -> int:
-        """The GPU's memory that nobody has taken."""
+        """Returns the amount of free GPU memory."""
         return self._make("cuMemGetInfo_v2", byref(c_uint64()))
 
     def allocate_virtual(self, size: int) -> int:
-        """One range of addresses over many physical allocations, as vLLM's KV cache is."""
-        properties = (c_int * 8)(_PINNED, 0, _ON_DEVICE, self._number)  # CUmemAllocationProp
+        """Allocates GPU memory as one virtual range over many physical allocations, like vLLM's KV
+        cache, and returns its address.
+        """
+        # The array has the layout of CUDA's CUmemAllocationProp.
+        properties = (c_int * 8)(_PINNED, 0, _ON_DEVICE, self._number)
         piece = self._make("cuMemGetAllocationGranularity", properties, 0)
         size += -size % piece
         address = self._make("cuMemAddressReserve", size, 0, 0, 0)
         for at in range(address, address + size, piece):
             self._call("cuMemMap", at, piece, 0, self._make("cuMemCreate", piece, properties, 0), 0)
-        access = (c_int * 3)(_ON_DEVICE, self._number, _READ_WRITE)  # CUmemAccessDesc
+        # The array has the layout of CUDA's CUmemAccessDesc.
+        access = (c_int * 3)(_ON_DEVICE, self._number, _READ_WRITE)
         self._call("cuMemSetAccess", address, size, access, 1)
         return address
 
     def allocate_pinned(self, size: int) -> Bytes:
-        """Host memory that the GPU reaches."""
+        """Allocates page-locked host memory that the GPU can access directly."""
         address = self._make("cuMemHostAlloc", size, _PORTABLE_MAPPED)
         return np.ctypeslib.as_array((ctypes.c_uint8 * size).from_address(address))
 
     def pin_a_page(self) -> None:
-        """The page is of shared memory, as a pool is, and is unpinned again."""
+        """Pins and unpins one page of shared memory, to test whether CUDA can pin a node's pool."""
         page = np.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), np.uint8)
         self._call("cuMemHostRegister_v2", page.ctypes.data, page.size, _PORTABLE_MAPPED)
         self._call("cuMemHostUnregister", page.ctypes.data)
 
     def copy(self, target: int, source: int, size: int) -> None:
-        """Queues a plain copy."""
+        """Queues a contiguous copy on the CUDA stream."""
         self._call("cuMemcpyAsync", target, source, size, self.stream)
 
     def zero(self, address: int, size: int) -> None:
-        """Queues the driver's own kernel for that."""
+        """Queues the driver's memset kernel to zero a range of GPU memory."""
         self._call("cuMemsetD8Async", address, 0, size, self.stream)
 
     def finish(self) -> None:
-        """Waits for all that is queued."""
+        """Waits for all work that is queued on the CUDA stream."""
         self._call("cuStreamSynchronize", self.stream)

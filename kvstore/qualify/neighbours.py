@@ -1,4 +1,4 @@
-"""An engine's kinds of work in torch, timed alone and beside transfers."""
+"""Measures how much KV transfers slow down typical engine workloads in torch."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from typing import Any, Final
 
 _Work = Callable[[], object]
 _ROUNDS: Final = 3
-_REPEATS: Final = 200  # All ranks must make equally many all-reduces.
-_SIDE: Final = 8192  # Llama-70B's hidden size
+# The repeat count is fixed, because all ranks must run the same number of all-reduces.
+_REPEATS: Final = 200
+_SIDE: Final = 8192  # The test matrix has the hidden size of Llama-70B.
 _DECODED_TOKENS: Final = 64
 _GRAPH_KERNELS: Final = 32
 
 
 def slowdowns(number: int, ranks: int, meeting_file: str, transfer: _Work) -> dict[str, float]:
-    """In percent, for each kind of work. It is empty without a torch that has CUDA."""
+    """Returns each torch workload's slowdown in percent while `transfer` runs in a loop. The result
+    is empty if torch with CUDA is not available.
+    """
     if importlib.util.find_spec("torch") is None:
         return {}
     torch = importlib.import_module("torch")
@@ -39,7 +42,7 @@ def slowdowns(number: int, ranks: int, meeting_file: str, transfer: _Work) -> di
 
 
 def _graph(torch: Any, kernel: _Work) -> _Work:
-    kernel()  # cuBLAS cannot start within a capture.
+    kernel()  # Run once beforehand, because cuBLAS cannot initialize during graph capture.
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph, capture_error_mode="thread_local"):
         for _ in range(_GRAPH_KERNELS):
@@ -63,7 +66,7 @@ def _slowdown(work: _Work, finish: _Work, transfer: _Work) -> float:
     ratios = []
     with ThreadPoolExecutor(1) as thread:
         for _ in range(_ROUNDS):
-            seconds()  # This warms the GPU up, and the ranks of an all-reduce meet in it.
+            seconds()  # This discarded run warms up the GPU and synchronizes the all-reduce ranks.
             alone, done = seconds(), threading.Event()
             transfers = thread.submit(transfer_until, done)
             try:

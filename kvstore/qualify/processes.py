@@ -1,5 +1,7 @@
-"""A process for each GPU, and a node for them. A driver's call cannot be cancelled, so a step that
-hangs is ended with its process."""
+"""Runs one child process per GPU, and a node for them to use.
+
+A CUDA driver call cannot be cancelled, so a step that hangs is ended by killing its process.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ STEP_S: Final = 120.0
 
 @contextmanager
 def running_ranks(folder: Path, count: int) -> Iterator[list[Child]]:
-    """Each runs rank.py."""
+    """Starts one rank.py process per GPU, yields the processes, and kills them on exit."""
     with ExitStack() as stack:
         ranks = []
         for number in map(str, range(count)):
@@ -33,7 +35,9 @@ def running_ranks(folder: Path, count: int) -> Iterator[list[Child]]:
 
 @contextmanager
 def populated_node(folder: Path, *flags: str) -> Iterator[str]:
-    """Gives its address, which is the same for each node in this folder."""
+    """Starts a node, waits until its pool is populated, and yields its socket path. The path
+    depends only on `folder`, so clients can reconnect to a restarted node.
+    """
     own = ("--listen=", f"--socket={folder}/node.sock", "--stop-on-eof")
     with running("node", folder, "kvstore", "node", *own, *flags) as node:
         address = _next_line(node, time.monotonic() + STEP_S).decode()
@@ -45,7 +49,9 @@ def populated_node(folder: Path, *flags: str) -> Iterator[str]:
 
 
 def ask(ranks: Sequence[Child], method: str, *arguments: Any) -> list[Any]:
-    """Calls a method of `Rank` in all at once. Raises KvstoreError for the first that fails."""
+    """Calls a `Rank` method in all rank processes concurrently, and returns their results. Raises
+    KvstoreError for the first rank that fails or times out.
+    """
     for rank in ranks:
         rank.write([[method, *arguments]])
     results, deadline = [], time.monotonic() + STEP_S

@@ -1,4 +1,7 @@
-"""The process of one GPU. Each line of its input calls a method of `Rank`, and gets a line back."""
+"""The child process that measures one GPU.
+
+Each JSON line on stdin calls a method of `Rank`, and is answered by one JSON line on stdout.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,11 @@ from kvstore.errors import DeviceFailed, KvstoreError
 from kvstore.qualify import neighbours
 from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
 
-# Each has its layers, and the shape and the strides in bytes of a layer's page of 64 tokens.
+# Each layout is (layer count, shape, byte strides), for one layer's page of 64 tokens.
 LAYOUTS: Final = {
-    "attention": (80, (2, 64, 256), (256, 512, 1)),  # Llama-70B at TP 8 takes the kernel.
-    "latents": (61, (64 * 1152,), (1,)),  # DeepSeek-V3 takes batches of DMA copies.
+    # The layout of Llama-70B at TP 8 exercises the gather/scatter kernel.
+    "attention": (80, (2, 64, 256), (256, 512, 1)),
+    "latents": (61, (64 * 1152,), (1,)),  # DeepSeek-V3's layout exercises batched DMA copies.
 }
 _ROUNDS: Final = 5
 _QUEUED_KERNELS: Final = 32
@@ -31,7 +35,7 @@ _POLL_S: Final = 0.001
 
 
 class _Pages:
-    """A rank's memory in one layout, and a store for it."""
+    """A rank's GPU memory viewed as pages of one KV layout, with its own store connection."""
 
     def __init__(self, rank: Rank, layout: str, address: str, transport: str) -> None:
         layers, shape, strides = LAYOUTS[layout]
@@ -61,7 +65,9 @@ class _Pages:
         self.store.remove(self.keys)
 
     def is_stored_as(self, memory: Bytes) -> bool:
-        """Whether a reader without a GPU finds the last block as this copy of the pages has it."""
+        """Reads the last block into host memory, and returns whether it equals its page in
+        `memory`, a host copy of the GPU's pages.
+        """
         pages = np.lib.stride_tricks.as_strided(memory, self._shape, self._strides)
         expected = pages[:, self._numbers[-1]].tobytes()
         found = bytearray(len(expected))
@@ -79,14 +85,18 @@ def _median_s(work: Callable[[], object], before: Callable[[], object] = lambda:
 
 
 class Rank:
-    """`open` comes first, and `connect` before all that needs a node."""
+    """Runs the measurements on one GPU. Call `open` first, and `connect` before any method that
+    uses a node.
+    """
 
     def __init__(self, number: int) -> None:
         self.number = number
         self._pages: dict[str, _Pages] = {}
 
     def open(self, size: int, settings: dict[str, str]) -> None:
-        """Takes that much of the GPU's memory, and twice as much of the host's."""
+        """Allocates `size` bytes of GPU memory and two pinned host buffers of the same size.
+        `settings` are environment variables to set first.
+        """
         os.environ.update(settings)
         self.gpu, self.size = Gpu(self.number), size
         self.memory = self.gpu.allocate_virtual(size)
@@ -96,18 +106,20 @@ class Rank:
         np.cumsum(words, out=words)
 
     def plain_copy(self, to_gpu: bool) -> None:
-        """Copies all its memory in one piece."""
+        """Copies the whole test buffer to or from the GPU in one call, and waits for the copy."""
         ends = self.memory, self._scratch.ctypes.data
         self.gpu.copy(*(ends if to_gpu else ends[::-1]), self.size)
         self.gpu.finish()
 
     def launch(self) -> None:
-        """Runs the shortest kernel, and waits for it."""
+        """Launches a minimal kernel and waits for it."""
         self.gpu.zero(self.memory, 1)
         self.gpu.finish()
 
     def try_pin(self) -> str:
-        """Returns why the driver refuses, if it does. The other steps work without pins."""
+        """Tries to pin a page of host memory, and returns the driver's error, or "" on success. The
+        error is not raised, because the other steps work without pinning.
+        """
         try:
             self.gpu.pin_a_page()
         except DeviceFailed as error:
@@ -115,14 +127,16 @@ class Rank:
         return ""
 
     def self_test(self) -> dict[str, str]:
-        """Says for each ability why it is off, if it is."""
-        # The store's own test runs now too, so that its memory is not counted as a pin's.
+        """Runs the GPU self-test, and returns each feature's failure reason, or "" if it works."""
+        # Trigger the store's lazy self-test now, so its GPU memory is not counted as pinning cost.
         byte = DeviceBytes(self.memory, (1, 1), (1, 1), self.gpu.stream)
         _core.Pages([[byte]], 1, None).move_unchecked(self._scratch.ctypes.data, False)
         return _core.test_device(self.number)
 
     def connect(self, address: str, transport: str) -> dict[str, float]:
-        """Returns what pinning the node's pool has cost, with a launch in every millisecond."""
+        """Connects to a node, and returns the time and GPU memory spent on pinning its pool. A
+        kernel is launched every millisecond meanwhile, to measure the longest stall.
+        """
         self.disconnect()
         free, began, stall_s = self.gpu.free_bytes(), time.perf_counter(), 0.0
         self._pages = {name: _Pages(self, name, address, transport) for name in LAYOUTS}
@@ -139,25 +153,29 @@ class Rank:
         }
 
     def disconnect(self) -> None:
-        """Closes its stores."""
+        """Closes this rank's store connections."""
         while self._pages:
             self._pages.popitem()[1].store.close()
 
     def await_node(self) -> None:
-        """Returns once the stores have found their restarted node, and have pinned its pool."""
+        """Waits until the stores have reconnected to the restarted node and pinned its pool."""
         for pages in self._pages.values():
             while not pages.store.match_prefix(pages.keys).answered:
                 time.sleep(_POLL_S)
-        time.sleep(_core.timing_s("maintenance_idle"))  # The session's next round begins to pin.
+        # Pinning starts only when the client's maintenance thread next wakes up.
+        time.sleep(_core.timing_s("maintenance_idle"))
         while _core.is_pinning():
             time.sleep(_POLL_S)
 
     def path(self) -> str:
-        """Says how its blocks move."""
+        """Returns a description of the transport and GPU copy path in use."""
         return self._pages["attention"].store.transport_reason
 
     def wrong_layouts(self) -> list[str]:
-        """Saves and loads behind queued kernels, which zero the pages of a call that is early."""
+        """Saves and loads pages in each KV layout, and returns the layouts whose bytes came back
+        wrong. Kernels that zero the pages are queued first, which exposes any transfer that does
+        not wait for the CUDA stream.
+        """
         wrong = []
         for layout, pages in self._pages.items():
             self._queue_kernels()
@@ -179,16 +197,18 @@ class Rank:
     # ---- speeds, in GB/s
 
     def plain_speed(self, to_gpu: bool) -> float:
-        """What the link gives."""
+        """Returns the speed of a plain pinned-memory copy in GB/s, as the link's baseline."""
         return self.size / _median_s(lambda: self.plain_copy(to_gpu)) / 1e9
 
     def unchecked_speed(self, to_gpu: bool, layout: str) -> float:
-        """What the kernel or the batches give, without a store."""
+        """Returns the GB/s of the copy kernel or batched DMA alone, without store or checksums."""
         pages, flat = self._pages[layout], self._scratch.ctypes.data
         return pages.size / _median_s(lambda: pages.cache._pages.move_unchecked(flat, to_gpu)) / 1e9
 
     def store_speed(self, to_gpu: bool, layout: str) -> float:
-        """REQUIRES: a load follows a save of its layout."""
+        """Returns the speed in GB/s of loads from the store if `to_gpu` is set, or else of saves.
+        REQUIRES: a layout's saves are measured before its loads.
+        """
         pages = self._pages[layout]
         if not to_gpu:
             return pages.size / _median_s(pages.save, pages.remove) / 1e9
@@ -197,7 +217,7 @@ class Rank:
         return pages.size / seconds / 1e9
 
     def slowdowns(self, ranks: int, meeting_file: str) -> dict[str, float]:
-        """By how many percent torch's work is slower beside saves and loads without a pause."""
+        """Returns each torch workload's slowdown in percent during continuous saves and loads."""
         pages = self._pages["attention"]
 
         def transfer() -> None:
@@ -209,14 +229,14 @@ class Rank:
 
 
 def main() -> None:
-    """Answers until its input ends."""
+    """Executes the `Rank` calls that arrive on stdin, until stdin closes."""
     rank, answers = Rank(int(sys.argv[1])), os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # NCCL and UCX print there.
+    os.dup2(2, 1)  # NCCL and UCX print to stdout, which would corrupt the JSON replies.
     for line in sys.stdin:
         name, *arguments = json.loads(line)
         try:
             answer: dict[str, Any] = {"result": getattr(rank, name)(*arguments)}
-        except (KvstoreError, RuntimeError) as error:  # torch raises the latter.
+        except (KvstoreError, RuntimeError) as error:  # torch reports failures as RuntimeError.
             answer = {"error": str(error)}
         print(json.dumps(answer), file=answers, flush=True)
 
