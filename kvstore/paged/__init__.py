@@ -1,1 +1,1 @@
-"""An engine's own paged KV memory: its groups, their matches, and saves and loads by page."""
+"""Matches, saves and loads blocks for an engine's paged KV memory."""

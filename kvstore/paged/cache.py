@@ -1,10 +1,12 @@
-"""An engine's own paged KV memory: described once, then saved and loaded by page numbers.
+"""Saves and loads an engine's paged KV memory, which is registered once, by page number.
 
     register_paged(layers) → PagedCache → save(keys, pages) | load(keys, pages) | fence(pages)
 
-A view's strides say where a page's bytes are, so the core copies between pages and store in one
-pass, whatever the engine's order. What is stored is always in the order of `BlockSpec.block_shape`:
-engines with other orders share their blocks. Threads: any.
+The strides of the registered views locate each page's bytes, so the C++ core copies between pages
+and store in one pass for any engine layout. Blocks are always stored in the order of
+`BlockSpec.block_shape`, so engines with different layouts can share them.
+
+The engine owns the pages. Any thread may call a cache.
 """
 
 from __future__ import annotations
@@ -36,8 +38,10 @@ from kvstore.types import GetResult, PutResult, Status
 _log = logging.getLogger("kvstore")
 _AXES = "page, K | V, head, token, element"
 _AXES_OF_PAIR = "page, head, token, element"
-_Resolved = tuple[npt.NDArray[np.uint8], int, list[str | bytes]]  # as `resolve_keys` returns them
-_LayerWise = tuple[Hashable, npt.NDArray[np.int64]]  # the tag and the pages of such a call
+# `resolve_keys` returns the key array, the namespace version, and any keys given as strings.
+_Resolved = tuple[npt.NDArray[np.uint8], int, list[str | bytes]]
+# A layer-wise transfer is tracked by its tag and its page numbers.
+_LayerWise = tuple[Hashable, npt.NDArray[np.int64]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +50,8 @@ class Drained:
 
     saved, loaded: the tags whose saves, or loads, have all finished or failed.
     failed_pages: the pages that could not be loaded; their KV must be recomputed.
-    failed_saves: the tags of saves of which not every block is in the store.
-    failed_loads: the tags of loads of which not every block arrived.
+    failed_saves: the tags of saves in which at least one block was not stored.
+    failed_loads: the tags of loads in which at least one block did not arrive.
     loaded_bytes, saved_bytes: the bytes that were loaded, and those that were newly stored.
     load_seconds, save_seconds: for each tag that moved blocks, the duration of its slowest
         transfer, including the time in the queue.
@@ -66,7 +70,7 @@ class Drained:
 
 @dataclass(frozen=True, slots=True)
 class _UnderWay:
-    """A transfer in the background; without one, a call that had nothing to move."""
+    """A background save or load. `transfer` is None if the call had no blocks to move."""
 
     tag: Hashable
     loads: bool
@@ -78,12 +82,12 @@ class _UnderWay:
         return self.transfer is None or self.transfer.done()
 
     def outcome(self) -> tuple[npt.NDArray[np.int64], int]:
-        """The pages that failed and the bytes that moved, once it is done."""
+        """Returns the failed pages and the number of bytes moved by a finished transfer."""
         if self.transfer is None:
             return self.pages, 0
         try:
             result = self.transfer.wait()
-        except Exception as error:  # of whatever kind: an engine's loop goes on
+        except Exception as error:  # No transfer error may escape into the engine's loop.
             verb = "load" if self.loads else "save"
             _log.warning("the %s of %r failed: %s", verb, self.tag, error)
             return self.pages, 0
@@ -91,10 +95,10 @@ class _UnderWay:
 
 
 class PageTransfers:
-    """The background transfers of one pool of pages: which have ended, and which touch a page.
+    """Tracks the background saves and loads that use one pool of pages.
 
-    A transfer with a `timeout` of its own ends by then. Without one it ends when the store's
-    transfers have made no progress for `timeout_s`, however long it is or has queued.
+    An explicit `timeout` limits a transfer's total time. Without one, a transfer times out only
+    when none of the store's transfers has made progress for `timeout_s`.
     """
 
     def __init__(self, native: _core.Store, transfers: Transfers, timeout_s: float) -> None:
@@ -102,16 +106,19 @@ class PageTransfers:
         self._transfers = transfers
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._under_way: list[_UnderWay] = []  # guarded by _lock; drained or not
-        # Guarded by _lock. A save that its caller drops is aborted, so none is kept alive here.
+        # `_under_way` keeps each tagged transfer until `drain` reports it; `_lock` guards it.
+        self._under_way: list[_UnderWay] = []
+        # `_lock` guards `_layer_wise`, whose weak keys let an abandoned save be freed and aborted.
         self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
-        # Each starts its thread with the first layer-wise call, and ends it with this cache.
+        # Each executor starts its thread on first use, and the thread ends with this cache.
         self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
         self._layer_reserves = ThreadPoolExecutor(1, "kvstore-reserve")
         self._layer_loads = ThreadPoolExecutor(1, "kvstore-load")
 
     def _join(self, other: PageTransfers) -> None:
-        """From now on both follow the same transfers. This one must have had none yet."""
+        """Shares transfer tracking with `other`, so that `fence` and `drain` cover both caches.
+        REQUIRES: this cache has not started any transfer.
+        """
         self._lock, self._under_way = other._lock, other._under_way
         self._layer_wise = other._layer_wise
 
@@ -124,7 +131,7 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> None:
-        """The pages are those of the last of `keys`."""
+        """Starts a background save. `pages` hold the blocks of the last `len(pages)` keys."""
         array, version, texts = keys
         transfer = Transfer(self._transfers, buffers, lambda done: PutResult(*done.put_result()))
         skip, timeout_ns = len(array) - len(pages), self._timeout_ns(timeout)
@@ -160,7 +167,7 @@ class PageTransfers:
         timeout: float | None,
         node: str,
     ) -> LayerSave:
-        """As `_start_save`."""
+        """Starts a layer-wise save. `pages` hold the blocks of the last `len(pages)` keys."""
         array, version, texts = keys
         array, pages = storable(array, pages)
         texts = texts[: len(array)]
@@ -206,8 +213,8 @@ class PageTransfers:
         *,
         loads: bool,
     ) -> LayerCall:
-        self._native.version()  # it refuses a forked child, which lacks the threads
-        bands[0].pages.buffers(pages, loads).release()  # it refuses what is no page
+        self._native.version()  # This call raises in a forked child, which has no worker threads.
+        bands[0].pages.buffers(pages, loads).release()  # This call validates the page numbers.
         _check_free(tag, pages, self._running(), loads=loads)
         thread = self._layer_loads if loads else self._layer_saves
         return LayerCall(thread, bands, pages, self._timeout_ns(timeout))
@@ -221,8 +228,11 @@ class PageTransfers:
         loads: bool,
         ordered: bool = True,
     ) -> _core.Buffers:
-        """For a call that moves whole blocks. The core refuses pages that another such call has,
-        but sees those of a layer-wise call only while one layer is copied."""
+        """Returns the pages' buffers for a whole-block transfer, or raises BufferBusy.
+
+        The C++ core detects conflicts between whole-block transfers. Conflicts with layer-wise
+        transfers are checked here, because the core sees those only while a layer is being copied.
+        """
         buffers = memory.buffers(pages, loads, ordered)
         if self._layer_wise:
             _check_free(tag, pages, self._running_layers(), loads=loads)
@@ -265,8 +275,9 @@ class PageTransfers:
             self._under_way.append(transfer)
 
     def drain(self) -> Drained:
-        """Returns the transfers that have finished since the last call. It never blocks."""
-        _core.note_engine_work()  # An engine calls this in every step.
+        """Returns the transfers that have finished since the last call, without blocking."""
+        # Engines call `drain` every step, so mark the engine busy to throttle background pinning.
+        _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
             ended = [t for t in self._under_way if (t.loads, t.tag) not in unfinished]
@@ -296,33 +307,35 @@ class PageTransfers:
         )
 
     def fence(self, pages: Any = None) -> None:
-        """Waits until no background transfer uses these pages (None: any page). The engine calls it
-        before it overwrites them. The transfers' timeouts bound the wait. A save that it waits for
-        goes ahead of queued saves, and no longer pauses for loads.
+        """Waits until no background transfer uses `pages`, or any page if None. The engine must
+        call this before overwriting pages. The transfers' timeouts bound the wait. A fenced save
+        moves to the front of the queue, and no longer yields to loads.
         """
         _core.note_engine_work()
         under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        for one in under_way:  # All go first, or other saves would get in between.
+        # Prioritize all fenced transfers before waiting, so that no other save runs between them.
+        for one in under_way:
             if isinstance(one.transfer, Transfer):
                 one.transfer._transfers.native.hurry(one.transfer._native)
         for one in under_way:
-            assert one.transfer is not None  # it was not done
-            with contextlib.suppress(Exception):  # `drain` tells of it
+            assert one.transfer is not None  # An entry without a transfer is never running.
+            with contextlib.suppress(Exception):  # `drain` reports a failed transfer later.
                 one.transfer.wait()
 
     def wait_for_load(self, timeout: float) -> None:
-        """Sleeps until the oldest load has ended, `timeout` seconds at most. An engine with nothing
-        to compute calls it between two `drain`s, since its polling would take a CPU from the copy.
+        """Waits up to `timeout` seconds for the oldest load to finish. An idle engine should call
+        this between calls to `drain`, because busy polling would take a CPU away from the copy.
         """
         deadline = time.monotonic() + parse_seconds(timeout, "timeout", zero=True)
         with self._lock:
             loads = [t for t in self._under_way if t.loads]
         for one in loads:
             if one.tag == loads[0].tag and one.transfer is not None:
-                with contextlib.suppress(Exception):  # it goes on, or `drain` tells of it
+                # After a timeout the load continues, and `drain` reports any failure later.
+                with contextlib.suppress(Exception):
                     one.transfer.wait(max(0.0, deadline - time.monotonic()))
 
     def _timeout_ns(self, timeout: float | None) -> int:
@@ -335,7 +348,10 @@ class PageTransfers:
 def _check_free(
     tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
 ) -> None:
-    """Raises BufferBusy. Under one tag, groups with a common page table have the same numbers."""
+    """Raises BufferBusy if `pages` overlap with another transfer and either of the two is a load.
+    Loads with the same tag may overlap, because KV groups that share a page table use the same page
+    numbers.
+    """
     for other in others:
         together = tag is not None and (other.loads, other.tag) == (loads, tag)
         if (loads or other.loads) and not together and np.isin(other.pages, pages).any():
@@ -343,14 +359,14 @@ def _check_free(
 
 
 class PagedCache(PageTransfers):
-    """The KV memory of one engine, in pages of `block_tokens` tokens. Made by
-    `Store.register_paged`; it ends with the store.
+    """One engine's KV memory, in pages of `block_tokens` tokens. `Store.register_paged` creates the
+    cache, which is valid until the store closes.
 
-    `pages[i]` holds the block of `keys[skip_blocks + i]`. With a `tag` a call returns at once and
-    the transfer goes on in the background; `drain` names the tag when all under it has ended. Until
-    then the engine neither writes pages that are saved nor uses pages that are loaded: `fence`
-    waits for them. Calls with pages that are being loaded, and loads into pages that are being
-    saved, raise BufferBusy.
+    `pages[i]` holds the block of `keys[skip_blocks + i]`. A call with a `tag` returns at once and
+    runs in the background. `drain` reports the tag when all its transfers have finished. Until then
+    the engine must not write pages that are being saved, or use pages that are being loaded;
+    `fence` waits for them. Any call on pages that are being loaded raises BufferBusy, as does a
+    load into pages that are being saved.
     """
 
     def __init__(
@@ -374,7 +390,7 @@ class PagedCache(PageTransfers):
 
     @property
     def num_pages(self) -> int:
-        """Pages of the cache; they are numbered from 0."""
+        """Returns the number of pages in the cache. Pages are numbered from 0."""
         return self._pages.num_pages
 
     @overload
@@ -408,11 +424,12 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> PutResult | None:
-        """`Store.put` of pages: blocks held already are not sent, and a status a block says what
-        became of it. Pages are untouched. `node` is as in `put`.
+        """Stores the pages' blocks like `Store.put`, without modifying the pages. Blocks that are
+        already cached are not sent. Returns a status per block, or None if a `tag` is given. `node`
+        has the same meaning as in `put`.
 
-        Raises as `put` does, and InvalidArgument where `pages` are not as many as blocks, or not of
-        this cache.
+        Raises the errors of `put`, and InvalidArgument unless there is one valid page number per
+        block.
         """
         (array, version, texts), numbers = self._resolve(keys, pages, skip_blocks)
         timeout_ns = self._timeout_ns(timeout)
@@ -452,11 +469,13 @@ class PagedCache(PageTransfers):
         skip_blocks: int = 0,
         timeout: float | None = None,
     ) -> GetResult | None:
-        """`Store.get` into pages: every block is checked against its checksums. No page twice.
+        """Reads blocks into pages like `Store.get`, and verifies their checksums. The page numbers
+        must be distinct.
 
-        A page whose block is not held stays as it was; one that was touched and failed is zeroed.
-        Raises as `get` does, and InvalidArgument where `pages` are not as many as blocks, or not of
-        this cache; never because a block is missing.
+        A missing block is not an error, and leaves its page unchanged. A page whose read fails
+        partway is zeroed.
+        Raises the errors of `get`, and InvalidArgument unless there is one valid page number per
+        block.
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         array, timeout_ns = chain[skip_blocks:], self._timeout_ns(timeout)
@@ -476,9 +495,12 @@ class PagedCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> LayerSave:
-        """Begins a `save` of pages that are still to be computed: each layer goes as soon as it is
-        given. `timeout` is for the room, and for each layer. With a `tag`, `drain` names it. A
-        fence aborts it if it is not committed. Raises as `save` does.
+        """Starts a layer-wise `save` of pages that are still being computed. Each layer is sent as
+        soon as it is passed to `LayerSave.layer`.
+
+        `timeout` applies separately to reserving space and to each layer. `drain` reports the save
+        if it has a `tag`. A `fence` on the pages aborts an uncommitted save. Raises the errors of
+        `save`.
         """
         resolved, numbers = self._resolve(keys, pages, skip_blocks)
         return self._start_layer_save(tag, numbers, self._bands, resolved, timeout, node)
@@ -492,9 +514,10 @@ class PagedCache(PageTransfers):
         skip_blocks: int = 0,
         timeout: float | None = None,
     ) -> LayerLoad:
-        """Begins a `load` whose first layers can be used while the others come. `timeout` is for
-        each layer. With a `tag`, `drain` names it. A page that fails may keep some layers of its
-        block. Raises as `load` does.
+        """Starts a layer-wise `load`, so that early layers can be used while later ones arrive.
+
+        `timeout` applies to each layer. `drain` reports the load if it has a `tag`. A failed page
+        may contain some layers of its block. Raises the errors of `load`.
         """
         (chain, _, _), numbers = self._resolve(keys, pages, skip_blocks)
         return self._start_layer_load(tag, numbers, self._bands, chain[skip_blocks:], timeout)
@@ -502,7 +525,7 @@ class PagedCache(PageTransfers):
     def _resolve(
         self, keys: KeysLike, pages: Any, skip_blocks: int
     ) -> tuple[_Resolved, npt.NDArray[np.int64]]:
-        """All keys, and the pages of those that are not skipped."""
+        """Returns all resolved keys, and the page numbers for the keys after `skip_blocks`."""
         resolved = resolve_keys(self._spec, keys)
         count = len(resolved[0])
         return resolved, page_numbers(pages, count - check_skip(skip_blocks, count))
@@ -514,13 +537,15 @@ class PagedCache(PageTransfers):
 def storable(
     chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Cuts a save where a store's chains end. The pages are those of the chain's last keys."""
+    """Truncates a save's keys and pages to the longest chain that a store accepts. `pages` hold the
+    blocks of the last `len(pages)` keys.
+    """
     beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
     return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]
 
 
 def page_numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:
-    """Page numbers as an array of ours; `count` of them."""
+    """Copies page numbers into an int64 array, and checks its length if `count` is given."""
     numbers = np.array(pages)
     if numbers.size == 0:
         numbers = numbers.astype(np.int64)
@@ -539,13 +564,13 @@ def page_numbers(pages: Any, count: int | None) -> npt.NDArray[np.int64]:
 
 
 def describe_pages(spec: BlockSpec, views: list[list[Any]]) -> _core.Pages:
-    """The core's description of the pages in these `layer_views`."""
-    assert spec.block_bytes is not None  # as `layer_views` has checked
+    """Builds the C++ core's description of the pages from the result of `layer_views`."""
+    assert spec.block_bytes is not None  # `layer_views` has already rejected specs without a size.
     return _core.Pages(views, spec.block_bytes, None if spec.opaque else spec.dtype)
 
 
 def layer_views(spec: BlockSpec, layers: Any) -> list[list[Any]]:
-    """Each layer's arrays in the order of a block's bytes, checked as far as shapes tell."""
+    """Returns a list of arrays for each layer, after checking their shapes against `spec`."""
     if spec.block_bytes is None:
         raise InvalidArgument("the spec leaves the block size open; give it, BlockSpec.block_bytes")
     try:
@@ -575,7 +600,8 @@ def _check_shapes(spec: BlockSpec, layer: int, arrays: Sequence[Any]) -> None:
         raise InvalidArgument(f"layer {layer} has {len(arrays)} arrays; pass one, or a pair (K, V)")
     for array in arrays:
         shape = tuple(getattr(array, "shape", ()))
-        if len(shape) == len(expected) + 2:  # a page made of several kernel blocks
+        # An extra axis means that each page is split into several attention kernel blocks.
+        if len(shape) == len(expected) + 2:
             shape = (*shape[:-3], shape[-3] * shape[-2], shape[-1])
         in_bytes = (*expected[:-1], expected[-1] * DTYPE_BYTES[spec.dtype])
         if shape[1:] in (expected, in_bytes):

@@ -1,9 +1,10 @@
-"""An engine's paged KV memory with several groups: saved and loaded by spans, under one fence.
+"""Saves and loads the paged KV memory of an engine with several KV groups.
 
     register_groups(layers) → GroupCache → save(keys, spans) | load(keys, spans) | fence(pages)
 
-The groups may lie in the same memory and draw on one pool of page numbers: a page of one group can
-next belong to another. Threads: any.
+The groups may share memory and one pool of page numbers, so a page can pass from one group to
+another. One `fence` therefore covers all groups. The engine owns the pages, and any thread may call
+a cache.
 """
 
 from __future__ import annotations
@@ -29,29 +30,32 @@ from kvstore.spec import check_int
 from kvstore.transfer import Transfers
 
 Numbers = npt.NDArray[np.int64]
-_Put = tuple[int, Numbers, npt.NDArray[np.uint8]]  # a group, its pages, and the chain
+# A put consists of a KV group number, the page numbers, and the block keys.
+_Put = tuple[int, Numbers, npt.NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """What a reader takes from the block of one rank of a writer."""
+    """Describes which bytes of a stored shard this rank loads, and where it puts them."""
 
-    rank: int  # of the writer
-    pages: _core.Pages  # the reader's memory for these heads
-    strided: tuple[int, int, int] | None  # first, bytes and stride in the block; None: all of it
+    rank: int  # This tensor-parallel rank stored the shard.
+    pages: _core.Pages  # The shard's KV heads are loaded into this memory.
+    # `strided` selects bytes of the shard by (offset, length, stride); None reads all of it.
+    strided: tuple[int, int, int] | None
 
 
 class _GroupPages:
-    """One group's memory on this rank, and where each writer's shards go in it.
+    """One KV group's memory on this rank, and the mapping from stored shards into that memory.
 
-    The rank holds all of the group's layers, or one run of them. Layers follow each other in a
-    block, so such a run is one range of its bytes.
+    The rank holds either all layers of the group or a contiguous range of them. A block stores its
+    layers in order, so such a range is one byte range of the block.
     """
 
     def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
         group, rank, size = keys.groups[number], keys.spec.rank, keys.spec.world_size
         self._rank, self._size, self._part_bytes = rank, size, keys.spec.parts.part_bytes
-        self._before = self._after = 0  # layers that this rank does not hold
+        # `_before` and `_after` count the group's layers on either side of this rank's range.
+        self._before = self._after = 0
         if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
             held = _held_run(group, layers)
             self._before, self._after = held.start, len(layers) - held.stop
@@ -75,11 +79,13 @@ class _GroupPages:
         return not (self._before or self._after)
 
     def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
-        """Where this rank's layers are in the block of one rank of such a writer."""
+        """Returns (offset, length, shard size) of this rank's layers within a shard stored at
+        tensor-parallel size `writers`. Returns None if this rank holds all layers.
+        """
         if self.whole:
             return None
         held_bytes = self._group.block_spec(writers).block_bytes
-        assert held_bytes is not None  # a group's blocks have a size
+        assert held_bytes is not None  # A KV group always has a fixed block size.
         layer_bytes = held_bytes // len(self._views)
         first = self._before * layer_bytes
         return first, held_bytes, first + held_bytes + self._after * layer_bytes
@@ -89,7 +95,9 @@ class _GroupPages:
         return bands_of(self._form, self._views, self._part_bytes)
 
     def shares(self, writers: int) -> list[_Share]:
-        """The shards of a writer of that many ranks that contain this rank's heads."""
+        """Returns the reads that fetch this rank's KV heads from a block that was stored at
+        tensor-parallel size `writers`.
+        """
         if writers not in self._shares:
             self._shares[writers] = list(self._cut(writers))
         return self._shares[writers]
@@ -102,7 +110,7 @@ class _GroupPages:
                 f"only be read by as many ranks as stored them ({self._size})"
             )
         theirs = self._group.block_spec(writers).heads_per_rank
-        copies = max(1, writers // heads)  # ranks of the writer that hold the same head
+        copies = max(1, writers // heads)  # This many of the writing ranks hold each KV head.
         begin = self._rank * heads // self._size
         end = begin + self._form.heads_per_rank
         for shard in range(begin // theirs, (end - 1) // theirs + 1):
@@ -121,7 +129,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # A strided read goes on to the block's end, so each K and V needs a read of its own.
+            # A strided read cannot stop before the block ends, so read each layer's K and V alone.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -130,7 +138,9 @@ class _GroupPages:
 
 
 def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
-    """The numbers of the layers that are not None. Raises InvalidArgument."""
+    """Returns the index range of the layers that are not None. Raises InvalidArgument if the range
+    has gaps or the layers do not fit the group.
+    """
     held = [number for number, layer in enumerate(layers) if layer is not None]
     if not held or held[-1] - held[0] >= len(held):
         raise InvalidArgument(f"layers {held} of a group are given; pass one run without a gap")
@@ -143,12 +153,13 @@ def _held_run(group: KVGroup, layers: Sequence[Any]) -> range:
 
 
 class GroupCache(PageTransfers):
-    """The KV memory of one worker. Made by `Store.register_groups`; it ends with the store.
+    """One worker's KV memory, divided into KV groups. `Store.register_groups` creates the cache,
+    which is valid until the store closes.
 
-    Saves and loads go on in the background, and `drain` names their tag when all under it has
-    ended. Until then the engine neither writes pages that are saved nor uses pages that are loaded:
-    `fence` waits for them, in whichever group. Spans of groups that this worker does not hold are
-    passed over, so that all stages can be given the same spans.
+    Saves and loads run in the background, and `drain` reports a tag when all its transfers have
+    finished. Until then the engine must not write pages that are being saved, or use pages that are
+    being loaded; `fence` waits for them across all groups. Spans of groups that this worker does
+    not hold are ignored, so all pipeline stages can be given the same spans.
     """
 
     def __init__(
@@ -163,8 +174,10 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            beside._native.evict_by_lru()  # Its chains go on from blocks of another namespace.
-        if len(keys.groups) > 1:  # An older plan does not know which groups' blocks go together.
+            # Use LRU, since the adaptive policy cannot follow a prefix across two namespaces.
+            beside._native.evict_by_lru()
+        # Before wire version 4, the adaptive policy cannot keep a prompt's KV groups together.
+        if len(keys.groups) > 1:
             native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
             raise InvalidArgument(
@@ -186,12 +199,12 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> int:
-        """Stores the spans' pages; `keys` is the request's chain from its first block on.
+        """Stores the spans' pages, and returns the number of blocks that this worker saves. `keys`
+        must cover the request from its first block.
 
-        A save marks as used only the blocks that a hit at its end needs. Of ranks that hold the
-        same latents or head, only the first stores them. Returns the number of blocks that this
-        worker saves. Raises InvalidArgument and BufferBusy as `PagedCache.save` does; `node` is as
-        there.
+        Only the blocks needed for a hit at the end of the save are marked as used. If several ranks
+        hold the same latents or KV head, only the first rank stores them. `node` and the errors
+        InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
@@ -213,8 +226,8 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> list[tuple[int, LayerSave]]:
-        """Begins a `save` of pages that are still to be computed, as `PagedCache.save_layers` does.
-        Returns its parts, each with the number of its group, within which layers are counted.
+        """Starts a layer-wise `save`, like `PagedCache.save_layers`. Returns a list of (group
+        number, LayerSave) pairs. Layer indices are relative to each group.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         saves: list[tuple[int, LayerSave]] = []
@@ -223,7 +236,7 @@ class GroupCache(PageTransfers):
                 bands, named = self._held[group].bands, (row, version, list[str | bytes]())
                 save = self._start_layer_save(tag, numbers, bands, named, timeout, node)
                 saves.append((group, save))
-        except BaseException:  # nobody would commit them
+        except BaseException:  # The caller never receives the started saves, so abort them.
             for _, save in saves:
                 save.abort()
             raise
@@ -232,7 +245,7 @@ class GroupCache(PageTransfers):
         return saves
 
     def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
-        # What is put later is younger, so blocks that a window has passed are the first to go.
+        # Blocks that have left the attention window are put first, so that they are evicted first.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
         recent: list[_Put] = []
@@ -242,11 +255,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # The same prompt again hits one block earlier, since its last token must be computed.
+            # A repeated prompt recomputes its last token, so its hit ends one block earlier.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # The head of a chain is its youngest block. In reverse, the farthest goes first.
+                # A put's last key is evicted first, so reverse to evict the earliest tokens first.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])
@@ -262,13 +275,13 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         ordered: bool = True,
     ) -> int:
-        """Fills the spans' pages, as `GroupMatch.spans` gives them; every block is checked.
+        """Loads and verifies the blocks of `spans`, which come from `GroupMatch.spans`.
 
-        Returns the number of blocks that this worker loads. If one does not come, `drain` names
-        the tag in `failed_loads`. Raises InvalidArgument and BufferBusy as `PagedCache.load` does.
+        Returns the number of blocks that this worker loads. If any block fails, `drain` reports the
+        tag in `failed_loads`. Raises InvalidArgument and BufferBusy like `PagedCache.load`.
 
-        With `ordered=False` it does not wait for the work that is queued on a GPU's stream. The
-        caller must know that none of that work touches these pages.
+        With `ordered=False`, the load does not wait for work queued on the CUDA stream. The caller
+        must ensure that none of that work touches these pages.
         """
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets, blocks = [], 0
@@ -294,8 +307,9 @@ class GroupCache(PageTransfers):
     def load_layers(
         self, keys: Keys, spans: Sequence[Span], *, tag: Hashable, timeout: float | None = None
     ) -> list[tuple[int, LayerLoad]]:
-        """Begins a `load` as `PagedCache.load_layers` does. Returns its parts, each with the number
-        of its group. Raises InvalidArgument for blocks that another number of ranks has stored.
+        """Starts a layer-wise `load`, like `PagedCache.load_layers`. Returns a list of (group
+        number, LayerLoad) pairs. Raises InvalidArgument for blocks that were stored at a different
+        tensor-parallel size.
         """
         chain, _, _ = resolve_keys(self._keys.spec, keys)
         gets = []
@@ -314,7 +328,9 @@ class GroupCache(PageTransfers):
         ]
 
     def _own(self, spans: Sequence[Span], chain_blocks: int) -> Iterator[tuple[Span, Numbers]]:
-        """The spans of this worker's groups that have pages, checked against the chain."""
+        """Validates all spans, and yields the non-empty ones in this worker's KV groups, each with
+        its page numbers.
+        """
         tokens = chain_blocks * self._keys.spec.block_tokens
         for span in spans:
             if not isinstance(span, Span):

@@ -1,13 +1,21 @@
-"""One match over all KV groups, ranks and stages: the longest prefix that all of them can serve.
+"""Finds the longest prefix that is cached for all KV groups, ranks and pipeline stages.
 
-It is no prefix search: with a window or a state, T tokens may be usable while fewer are not. So the
-store is asked about each block, and the rule of `kvstore.paged.groups` is applied to the answers.
+A plain prefix search is not enough: with a sliding window or a recurrent state, T tokens may be a
+hit while fewer are not. The store therefore reports on each block, and the hit rules in
+`kvstore.paged.groups` are applied to the result.
 
-One message names the chain once, for all groups, all ranks and the other tensor-parallel sizes.
-With `gaps`, blocks after a missing one are found too, since another namespace may have that one.
+One request carries the key chain once, and covers all groups, ranks and compatible tensor-parallel
+(TP) sizes. With `gaps`, the search continues past a missing block, which another namespace may
+hold. For a long prompt on many ranks, window and state groups are searched only in the last few
+thousand tokens of the full-attention prefix.
 
-Of a long prompt on many ranks, windows and states are looked up only for the last thousands of
-tokens of the full groups' prefix.
+Groups with different numbers of KV heads may need a second request:
+
+1. An engine at TP 8 stores the primary group (2 heads) in 2 shards, and another group in 8.
+2. A reader at TP 1 sends a match. The server finds size 2 in the primary group, and so does not try
+   size 8 in the other.
+3. The reader asks again with a single size for the primary group, which makes the server try all
+   sizes in the other. The reader merges both answers.
 """
 
 from __future__ import annotations
@@ -27,17 +35,19 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-_TAIL_KEYS_MAX: Final = 16384  # a node looks so many keys up in about a millisecond
+# Window and state lookups are limited to about this many keys, which take a node about 1 ms.
+_TAIL_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
 KeyArray = npt.NDArray[np.uint8]
 
 
 class GroupMatch:
-    """Which blocks of each group were held when the store was asked. It is a hint, as `Match` is.
+    """Records which blocks of each KV group were cached. Like `Match`, it is only a hint.
 
-    `answered` is false if nobody could be asked, which is a miss. `disk_tokens` of the leading
-    tokens were only on an SSD; a match that was made `again` does not know that.
+    `answered` is false if the store could not be reached, which counts as a miss. `disk_tokens` is
+    the number of matched tokens that were only on an SSD; it is not reported for a match with
+    `again=True`.
     """
 
     __slots__ = ("_keys", "_writers", "answered", "disk_tokens")
@@ -46,24 +56,27 @@ class GroupMatch:
         self, keys: GroupKeys, writers: list[npt.NDArray[np.uint16]], answered: bool
     ) -> None:
         self._keys = keys
-        self._writers = writers  # of each group and block, a size with all its shards, or 0
+        # `_writers[group][block]` is a TP size at which all shards are cached, or 0 on a miss.
+        self._writers = writers
         self.answered = answered
         self.disk_tokens = 0
 
     def writers(self, group: int) -> npt.NDArray[np.uint16]:
-        """For each of the group's blocks, a tensor-parallel size that holds it whole, or 0."""
+        """Returns, for each block of the group, a tensor-parallel size at which all of the block's
+        shards are cached, or 0 if there is none.
+        """
         return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """The most tokens, counted from the first, that every group can serve; 0 if that is no
-        more than `computed`. The result is a multiple of every group's block size.
+        """Returns the length in tokens of the longest prefix that every group can serve, or 0 if it
+        does not exceed `computed`. The result is a multiple of every group's block size.
 
-        computed: leading tokens whose KV the engine has. Their blocks need not be held, but for
-            those of the first full or latent group, which is matched as a prefix.
-        limit: the most tokens to offer. With a group that is neither full nor latent, pass less
-            than the prompt's length: its last token cannot be computed again from such a hit.
-        lookahead: tokens after the hit whose attention blocks must be held too, for a draft model
-            whose KV depends on the next token.
+        computed: the number of leading tokens whose KV the engine already has. Their blocks need
+            not be cached, except in the first full or latent group, which is matched as a prefix.
+        limit: the largest result allowed. If any group is neither full nor latent, pass less than
+            the prompt's length, because the last token cannot be recomputed from such a hit.
+        lookahead: the number of tokens after the hit whose attention blocks must also be cached,
+            for a draft model whose KV depends on the next token.
         """
         unit, groups = self._keys.unit, self._keys.groups
         computed = check_int("computed", computed, 0, _TOKENS_MAX)
@@ -84,10 +97,11 @@ class GroupMatch:
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """What `GroupCache.load` takes for a hit of `tokens`, as `longest` has named them.
+        """Returns the spans to pass to `GroupCache.load` for a hit length from `longest`.
 
-        tables: for each group the request's pages by block number. Only those that the hit needs
-        are looked at. Raises InvalidArgument if this match does not have such a hit.
+        tables: the request's page table for each group. Only entries that the hit needs are read.
+
+        Raises InvalidArgument if this match has no hit of that length.
         """
         groups = self._keys.groups
         if len(tables) != len(groups):
@@ -114,7 +128,9 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """A page for each block that counts as a hit and is not `computed`, as in `spans`."""
+        """Returns the primary group's pages for the tokens from `computed` up to `tokens`. Hit
+        statistics count only that group's blocks.
+        """
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
 
@@ -123,7 +139,7 @@ class GroupMatch:
 
 
 class GroupMatcher:
-    """Starts the matches of one store. Threads: any."""
+    """Starts prefix matches across the KV groups of one store. Any thread may call it."""
 
     def __init__(self, keys: GroupKeys, native: _core.Store, transfers: Transfers) -> None:
         self._keys, self._native, self._transfers = keys, native, transfers
@@ -136,7 +152,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # Up to 0.4.0 each rank stored its shard, also one that is a copy of another's.
+        # The full world size is searched too, since releases up to 0.4.0 stored duplicate shards.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
@@ -144,27 +160,35 @@ class GroupMatcher:
         ]
         divisions = {(group.kv_heads, group.shards or group.kv_heads) for group in sharded}
         self._mixed_sizes = bool(others) and len(divisions) > 1
-        # The core takes the primary group first.
+        # The C++ core expects the primary KV group to come first in a match request.
         self._order = sorted(range(len(keys.groups)), key=lambda number: number != keys.primary)
 
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """A chain counts as far as the store keeps one. `counts_hit`: the match's own `longest`
-        is the request's hit. Otherwise the caller passes that to `count_hit`."""
+        """Starts a background match. Keys beyond the maximum chain length count as missing.
+
+        If `counts_hit` is set, the result of `longest` goes into the hit statistics. Otherwise the
+        caller must pass the actual hit length to `count_hit`.
+        """
         keys = self._keys
         counted = keys.groups[keys.primary].whole_prefix and not again
 
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
-            """A node looks in the later groups only for the sizes that it has found in the first,
-            unless that has one size. But a writer divides each group by its own heads."""
+            """Sends a second request if the first may have overlooked blocks, or returns None.
+
+            The server searches the other groups only at the TP sizes that it found in the primary
+            group, but groups with different head counts can be stored at different sizes. Listing
+            just one size for the primary group turns that shortcut off.
+            """
             if not self._lacks_sizes(match):
                 return None
             sizes = [own[:1] if i == keys.primary else own for i, own in enumerate(self._sizes)]
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                for number, row in enumerate(rest._writers):  # The second answer may not come.
+                # Keep the first request's hits, because the second request may have failed.
+                for number, row in enumerate(rest._writers):
                     np.copyto(row, match.writers(number), where=row == 0)
                 rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
                 count(rest)
@@ -210,7 +234,9 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Whether the primary group has blocks after the hit's end, or another one has none."""
+        """Returns whether a second request at other TP sizes could find more blocks. The signs are
+        a group without any blocks, or primary-group blocks beyond the end of the hit.
+        """
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
             return False
@@ -218,32 +244,39 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """How many of the chain's last blocks a hit needs in this group; zero stands for all. The
-        same prompt again hits one unit earlier."""
+        """Returns how many trailing blocks of the chain a hit needs in group `number`, or 0 for
+        all. The count includes a margin, because a repeated prompt recomputes its last token and so
+        hits slightly earlier.
+        """
         group, keys = self._keys.groups[number], self._keys
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
         return min(-(-tokens // keys.spec.block_tokens), _core.BATCH_BLOCKS_MAX)
 
     def count_hit(self, chain: KeyArray, match: GroupMatch, tokens: int) -> None:
-        """Completes what the store has counted of a match, whose request hits so many tokens."""
+        """Updates the store's hit statistics once a request's final hit length is known."""
         if not self._keys.groups[self._keys.primary].whole_prefix:
             self.count(chain, match)
         elif len(self._order) > 1:
             self._count_incomplete(match, tokens)
 
     def count(self, chain: KeyArray, match: GroupMatch) -> None:
-        """Counts a match whose hit the store cannot tell from the primary group's leading run."""
+        """Adds a match to the hit statistics. Use this when the server cannot infer the hit length
+        from the primary group's cached prefix.
+        """
         if not match.answered:
             return
         keys, group = self._keys, self._keys.primary
         (asked,) = keys.of(chain[: _core.BATCH_BLOCKS_MAX], group, [0], keys.own_size(group))
         hits = min(len(asked), match.longest() // keys.groups[group].block_tokens)
         codes = bytes([Status.OK] * hits + [Status.MISS] * (len(asked) - hits))
-        with contextlib.suppress(StoreClosed):  # A match may be collected after the close.
+        # A match's result may be collected after the store has been closed.
+        with contextlib.suppress(StoreClosed):
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
-        """The store has counted the primary group's run, but a hit needs the other groups too."""
+        """Corrects the hit statistics for blocks that the server counted as hits in the primary
+        group, but that are unusable because another group's blocks are missing.
+        """
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
         lacking = found - tokens // keys.groups[group].block_tokens
@@ -251,8 +284,9 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """For each group, how many of the chain's blocks matter, before the end of the primary
-        group's prefix. Zero stands for all."""
+        """Returns how far to search each group, in blocks counted back from the end of the primary
+        group's cached prefix. Zero means the whole chain.
+        """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]
         count = sum(keys.own_size(i) * (blocks // keys.step(i)) for i in partial)
@@ -266,9 +300,9 @@ class GroupMatcher:
 
 
 class PendingMatch:
-    """A match over groups in the background, for one thread.
+    """A match across KV groups that runs in the background. Use it from one thread only.
 
-    Only the store makes one, in `Store.match_groups_async`; the constructor is not public.
+    `Store.match_groups_async` returns this object; the constructor is not public.
     """
 
     def __init__(
@@ -279,20 +313,22 @@ class PendingMatch:
         self._transfer, self._ask_again = transfer, ask_again
 
     def _follow(self) -> None:
-        """Takes the first answer, and sends a second message if that needs one."""
+        """Sends a second match request if the answer to the first may be incomplete."""
         if self._ask_again is not None:
             self._transfer = self._ask_again(self._transfer.wait()) or self._transfer
             self._ask_again = None
 
     def done(self) -> bool:
-        """Whether `wait` would return at once."""
+        """Returns whether the match has finished, so that `wait` would not block."""
         if not self._transfer.done():
             return False
-        with contextlib.suppress(KvstoreError):  # `wait` raises it again.
+        with contextlib.suppress(KvstoreError):  # `wait` raises the same error later.
             self._follow()
         return self._transfer.done()
 
     def wait(self) -> GroupMatch:
-        """The result. Each message takes `match_timeout_s` at most. Raises as `match_prefix`."""
+        """Waits for the match and returns its result. Each of its one or two requests takes at most
+        `match_timeout_s`. Raises the errors of `Store.match_prefix`.
+        """
         self._follow()
         return self._transfer.wait()

@@ -1,4 +1,4 @@
-"""Models that keep several kinds of KV: their groups, their namespace, and what a hit needs.
+"""Defines the KV groups, keys and hit rules of models that have several kinds of KV.
 
 A group is a set of layers with one kind of KV and one page table. A hit of T tokens needs:
 
@@ -7,8 +7,11 @@ A group is a set of layers with one kind of KV and one page table. A hit of T to
     chunk          the blocks since the last multiple of `window_tokens`
     state          the one snapshot that ends at T
 
-All groups of a model share one namespace and one chain of keys, so that one connection serves them
-and one message asks about them. `docs/block-format.md` has the layouts. Pure values: any thread.
+All groups of a model share one namespace and one chain of keys, so one connection and one match
+request serve them all. The primary group, which is the first full or latent group or else group 0,
+uses the chain's keys directly. `docs/block-format.md` describes the layouts.
+
+The objects in this module do not change after construction, so any thread may use them.
 """
 
 from __future__ import annotations
@@ -45,21 +48,22 @@ _GROUP_TAG: Final = b"kvstore.group.v1"
 
 @dataclass(frozen=True, slots=True)
 class KVGroup:
-    """Layers with one kind of KV and one page table. Each pipeline stage has groups of its own.
+    """A set of layers with one kind of KV and one page table. Each pipeline stage has its own.
 
-    kind: "full" attention; "latent" (MLA), which is the same on all ranks and stored once; a
-        sliding "window"; attention within a "chunk"; or a recurrent "state".
-    window_tokens: the size of the window or chunk, the current token included.
-    layers, kv_heads, head_dim, dtype, layout: as in `BlockSpec`, of these layers and all ranks.
-        Engines of other tensor-parallel sizes can read groups with a geometry and no `layout`.
-    block_bytes: in place of a geometry, the bytes of one rank's block, which is then opaque.
-        Latent and state groups are always opaque.
-    name: tells apart groups that are otherwise equal, by their layers' names for example.
-    shards: into how many different shards the ranks divide a block at most. Further ranks hold
-        copies, each beside its original, and only the originals are stored. By default it is the
-        number of heads, or for opaque blocks that of the ranks. It is no part of the namespace.
+    kind: "full" attention, "latent" (MLA), sliding "window", "chunk" attention, or recurrent
+        "state". Latent KV is the same on all ranks, and is stored once.
+    window_tokens: the size of the window or chunk, including the current token.
+    layers, kv_heads, head_dim, dtype, layout: the geometry of these layers across all ranks, as in
+        `BlockSpec`. A group with a geometry and no `layout` can be read at other tensor-parallel
+        sizes.
+    block_bytes: the size of one rank's block, given instead of a geometry. The block is then
+        opaque. Latent and state groups are always opaque.
+    name: distinguishes otherwise equal groups, for example by their layer names.
+    shards: the maximum number of distinct shards per block. With more ranks than that, adjacent
+        ranks hold the same shard, which is stored once. The default is the number of KV heads, or
+        the number of ranks for opaque blocks. This field does not affect the namespace.
 
-    Raises InvalidArgument naming field, value and remedy.
+    Raises InvalidArgument with the field, its value and a remedy.
     """
 
     kind: str = "full"
@@ -95,7 +99,7 @@ class KVGroup:
         self.block_spec(1)
 
     def block_spec(self, world_size: int) -> BlockSpec:
-        """The form of one rank's blocks. Its namespace plays no part."""
+        """Returns a BlockSpec with the shape of one rank's blocks. Its namespace is never used."""
         size: dict[str, Any] = {"block_bytes": self.block_bytes} if self.block_bytes else {}
         return BlockSpec(
             "group",
@@ -111,16 +115,17 @@ class KVGroup:
 
     @property
     def whole_prefix(self) -> bool:
-        """Whether a hit needs every block from the first on."""
+        """Returns whether a hit needs all of the prefix's blocks in this group."""
         return self.kind in ("full", "latent")
 
     @property
     def head_bytes(self) -> int:
-        """Bytes of one head's K or V in a block; 0 where the order of the bytes is not known."""
+        """Returns the size of one head's K or V in a block, or 0 if the layout is opaque."""
         return 0 if self.layout else self.block_tokens * self.head_dim * DTYPE_BYTES[self.dtype]
 
     def first_needed(self, tokens: Any) -> Any:
-        """The first block that a hit of `tokens` needs; it takes an int or an array of them."""
+        """Returns the index of the first block needed for a hit of `tokens` (an int or an
+        array)."""
         if self.kind == "window":
             return np.maximum(tokens - self.window_tokens + 1, 0) // self.block_tokens
         if self.kind == "chunk":
@@ -134,10 +139,10 @@ class KVGroup:
 class GroupSpec(BlockSpec):
     """The `BlockSpec` of a model with KV groups: `GroupSpec("gemma-3", groups=[...])`.
 
-    It takes `weights`, `adapter`, `rank`, `world_size`, `tenant`, `salt` and `hash` as `BlockSpec`
-    does; the other fields follow from the groups. One group of full attention has the namespace
-    and the keys of the plain `BlockSpec` of its geometry. `groups` is a sequence of `KVGroup`, and
-    `block_tokens`, the step of the chain of keys, divides that of every group.
+    `weights`, `adapter`, `rank`, `world_size`, `tenant`, `salt` and `hash` work as in `BlockSpec`.
+    The other fields are derived from `groups`, a sequence of `KVGroup`. `block_tokens` is the
+    greatest common divisor of the groups' block sizes. A spec with a single full-attention group
+    has the same namespace and keys as a plain `BlockSpec` of that geometry.
     """
 
     _: KW_ONLY
@@ -147,7 +152,8 @@ class GroupSpec(BlockSpec):
     layers: int = field(init=False)
     kv_heads: int = field(init=False)
     head_dim: int = field(init=False)
-    block_tokens: int = field(init=False)  # of the chain of keys: it divides every group's
+    # Each key covers this many tokens, the greatest common divisor of the groups' block sizes.
+    block_tokens: int = field(init=False)
     block_bytes: int | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -174,7 +180,9 @@ class GroupSpec(BlockSpec):
 
     @property
     def parts(self) -> PartLayout:
-        """Parts end where heads end if a reader of another size may want only some of the heads."""
+        """Returns how a block is divided into checksummed parts. Where possible, parts align with
+        KV heads, so that a reader at another tensor-parallel size can verify just its own heads.
+        """
         if not self.opaque:
             return self.groups[0].block_spec(self.world_size).parts
         common = math.gcd(*(group.head_bytes for group in self.groups))
@@ -183,16 +191,16 @@ class GroupSpec(BlockSpec):
         return PartLayout(-(-PART_BYTES_MIN // common) * common, heads=0)
 
     def with_rank(self, rank: int, world_size: int) -> GroupSpec:
-        """The same namespace as another rank sees it, or under another world size."""
+        """Returns a copy of this spec for another rank and world size, in the same namespace."""
         return replace(self, rank=rank, world_size=world_size)
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Neighbouring blocks of one group and their pages: `pages[i]` holds block `first + i`.
+    """Consecutive blocks of one KV group, where `pages[i]` holds block `first + i`.
 
-    writers: for a load, the tensor-parallel size whose shards of each block are read, as
-        `GroupMatch.spans` fills it in. Left empty, it is the reader's own.
+    writers: for a load, the tensor-parallel size at which each block was stored. `GroupMatch.spans`
+        fills this in. If it is empty, the reader's own size is assumed.
     """
 
     group: int
@@ -205,41 +213,45 @@ class Span:
 
     @property
     def end(self) -> int:
-        """The number of the block after its last."""
+        """Returns the block index just past the end of the span."""
         return self.first + len(self.pages)
 
 
 class GroupKeys:
-    """Derives each group's keys from a spec's chain. A plain spec is one full group."""
+    """Derives each KV group's block keys from a request's key chain. A plain BlockSpec is treated
+    as a single full-attention group.
+    """
 
     def __init__(self, spec: BlockSpec) -> None:
         self.spec = spec
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
-        # A hit ends where a block of every group ends.
+        # A hit must end on a block boundary in every group, so its length is a multiple of `unit`.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # This group has the chain's own keys, so a plain prefix match (the conductor's) sees it.
+        # The primary group uses the unmodified keys, so the conductor's prefix match finds it.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
-        """The number of shards in which this spec's ranks store a block of the group."""
+        """Returns the number of distinct shards that this engine stores per block of the group."""
         about, ranks = self.groups[group], self.spec.world_size
         most = 1 if about.kind == "latent" else about.shards or about.kv_heads or ranks
         return ranks if ranks % most else most
 
     def own_shard(self, group: int) -> int:
-        """Which of these shards the spec's rank holds."""
+        """Returns the index of the shard that this rank holds in the group."""
         return self.spec.rank * self.own_size(group) // self.spec.world_size
 
     def stores(self, group: int) -> bool:
-        """Whether the spec's rank is the first of those that hold its shard."""
+        """Returns whether this rank saves its shard. Of ranks with equal shards, the first does."""
         return self.spec.rank * self.own_size(group) % self.spec.world_size == 0
 
     def step(self, group: int) -> int:
-        """How many of the chain's blocks make one of the group's."""
+        """Returns how many keys of the chain one block of the group spans."""
         return self.groups[group].block_tokens // self.spec.block_tokens
 
     def mask(self, group: int) -> bytes:
-        """The group's keys differ from the chain's by XOR with this, and in rank and size."""
+        """Returns the XOR mask that turns a chain key into this group's key. The mask leaves the
+        key's rank and world size bytes unchanged.
+        """
         return _mask(None if group == self.primary else group).ljust(KEY_BYTES, b"\0")
 
     def of(
@@ -250,7 +262,9 @@ class GroupKeys:
         size: int,
         blocks: slice = slice(None),
     ) -> npt.NDArray[np.uint8]:
-        """(rank, block, 32): the keys of the group's blocks at these ranks of `size`."""
+        """Returns the group's block keys for `ranks` at tensor-parallel size `size`, as an array of
+        shape (ranks, blocks, 32).
+        """
         step = self.step(group)
         number = None if group == self.primary else group
         return shard_keys(chain[step - 1 :: step][blocks], number, ranks, size)
@@ -259,8 +273,10 @@ class GroupKeys:
 def shard_keys(
     ends: npt.NDArray[np.uint8], group: int | None, ranks: Sequence[int], size: int
 ) -> npt.NDArray[np.uint8]:
-    """(rank, block, 32): the keys of a group's blocks, from the chain's keys at which they end.
-    The primary group is None.
+    """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
+
+    `ends` has the chain key at the end of each block, and `size` is the tensor-parallel size.
+    `group` is None for the primary group.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0
@@ -290,5 +306,6 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
-        shards=max(spec.world_size, spec.kv_heads),  # Each rank stores its own, as in a `put`.
+        # With a plain BlockSpec every rank stores its own shard, as it does in `Store.put`.
+        shards=max(spec.world_size, spec.kv_heads),
     )

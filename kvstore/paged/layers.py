@@ -1,14 +1,20 @@
-"""Saves and loads that move a block layer by layer, in the background, while an engine computes.
+"""Saves and loads blocks layer by layer in the background, while the engine computes.
 
-    save: reserve → layer(i) as each is computed → commit | abort       blocks appear only whole
-    load: lookup → layers come in their order; wait_layer(i) → release
+A save has three steps:
 
-Checksums are of parts, so layers move in bands that end where a part ends. With a geometry each
-layer is a band; an opaque block has parts of 1 MiB, and may be a single band.
+1. Space for the whole blocks is reserved on a node.
+2. The engine calls `layer(i)` after computing each layer, which queues that layer's copy.
+3. `commit` makes the complete blocks visible, or `abort` frees the space.
 
-Threads: one caller for each save or load. The steps of all saves of a cache run in one thread, in
-the order in which they were asked for, and those of its loads in another. Saves wait for room in a
-third, since that room may be an earlier save's, which must go on meanwhile.
+A load leases the blocks, copies the layers in order while the engine calls `wait_layer(i)`, and
+then releases the leases.
+
+Checksums cover parts of a block, so layers move in "bands" that end on a part boundary. If the spec
+has a geometry, each layer is a band. An opaque block has 1 MiB parts, and may be a single band.
+
+Each save or load must have a single caller. A cache runs all save steps in order in one thread, and
+all load steps in another. Reservations run in a third thread, because they may wait for space that
+an earlier, unfinished save holds.
 """
 
 from __future__ import annotations
@@ -35,7 +41,9 @@ Numbers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """Neighbouring layers: their bytes in a block, and their memory."""
+    """Consecutive layers that are transferred together. `first` and `length` give their byte range
+    in a block, and `pages` is their memory in the engine.
+    """
 
     layers: range
     first: int
@@ -44,10 +52,13 @@ class Band:
 
 
 def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
-    """Of blocks of this form, whose layers are these `layer_views`."""
+    """Groups the layers in `views` into bands that end on a checksum boundary, that is, at a
+    multiple of `part_bytes` or at the end of the block.
+    """
     assert form.block_bytes is not None
     sizes = [form.block_bytes // len(views)] * len(views)
-    if form.opaque:  # its layers may differ, and not every kind of array tells its size
+    # Opaque layers may differ in size, and are moved together if their sizes are unknown.
+    if form.opaque:
         sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
         if sum(sizes) != form.block_bytes:
             sizes = [0] * (len(views) - 1) + [form.block_bytes]
@@ -65,7 +76,7 @@ def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[B
 
 @dataclass(frozen=True, slots=True)
 class LayerCall:
-    """Which memory a call moves, in which thread, and how long each of its steps may take."""
+    """The parameters of a layer-wise transfer: its executor, memory and per-step timeout."""
 
     thread: Executor
     bands: Sequence[Band]
@@ -74,9 +85,10 @@ class LayerCall:
 
 
 class _Steps(Generic[T]):
-    """A call that goes on in steps, and ends once: with a result or with what a step raised.
+    """The base class of layer-wise transfers. Steps run on an executor until one of them returns a
+    result or raises.
 
-    Ctrl-C in a wait cancels it, and is raised once the pages are the caller's again.
+    Ctrl-C during a wait cancels the transfer, and is re-raised once the pages are no longer in use.
     """
 
     def __init__(self, call: LayerCall) -> None:
@@ -84,22 +96,25 @@ class _Steps(Generic[T]):
         self._timeout_ns = call.timeout_ns
         self._began_s = time.monotonic()
         self._cancelled = False
-        self._changed = threading.Condition()  # guards the three below
+        # `_changed` guards `_ended_s`, `_result` and `_error`.
+        self._changed = threading.Condition()
         self._ended_s: float | None = None
         self._result: T | None = None
         self._error: Exception | None = None
 
     @property
     def seconds(self) -> float:
-        """The time from its start to its end, or until now."""
+        """Returns the transfer's duration, or the time elapsed so far if it is still running."""
         return (self._ended_s or time.monotonic()) - self._began_s
 
     def done(self) -> bool:
-        """Whether it has ended, so that the engine may use the pages again."""
+        """Returns whether the transfer has finished, so that the engine may use the pages again."""
         return self._result is not None or self._error is not None
 
     def wait(self, timeout: float | None = None) -> T:
-        """The result. Raises TimeoutError after `timeout` seconds, and what the call raised."""
+        """Waits for the transfer and returns its result, or raises its error. Raises TimeoutError
+        after `timeout` seconds.
+        """
         self._wait_for(self.done, timeout)
         if self._error is not None:
             raise self._error
@@ -112,7 +127,7 @@ class _Steps(Generic[T]):
         with self._changed:
             try:
                 in_time = self._changed.wait_for(reached, timeout)
-            except BaseException:  # A signal handler has raised it.
+            except BaseException:  # A signal such as Ctrl-C has interrupted the wait.
                 self._cancelled = True
                 self._changed.wait_for(self.done)
                 raise
@@ -131,12 +146,13 @@ class _Steps(Generic[T]):
         result, error = None, None
         try:
             result = self._failed(Status.CANCELLED) if self._cancelled else step(*given)
-        except Exception as raised:  # of whatever kind: `wait` raises it
+        except Exception as raised:  # `wait` re-raises the error in the caller's thread.
             error = raised
         if result is not None or error is not None:
             try:
                 self._let_go()
-            except Exception as raised:  # a closed store has let go itself
+            except Exception as raised:
+                # Releasing fails if the store is closed, but closing has already freed everything.
                 error = error or raised
         with self._changed:
             if result is not None or error is not None:
@@ -145,17 +161,18 @@ class _Steps(Generic[T]):
             self._changed.notify_all()
 
     def _failed(self, status: Status) -> T:
-        """The result if all blocks end so."""
+        """Returns a result in which every unfinished block has the failure `status`."""
         raise NotImplementedError
 
     def _let_go(self) -> None:
-        """Gives back what it still holds at a node."""
+        """Releases the reservations or leases that the transfer still holds on a node."""
         raise NotImplementedError
 
 
 class LayerSave(_Steps[PutResult]):
-    """Made by `save_layers`. Give each layer once it is computed, then commit; a `with` commits at
-    its end, and aborts if it raises. None of these calls waits.
+    """A layer-wise save, returned by `save_layers`. Call `layer` as each layer is computed, then
+    `commit`; neither call blocks. As a context manager, the save commits on exit, or aborts on an
+    exception.
     """
 
     def __init__(
@@ -166,48 +183,54 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        self._early: list[tuple[Any, ...]] | None = []  # steps that wait for room; under _changed
+        # Steps queue in `_early` until space has been reserved; `_changed` guards the list.
+        self._early: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
 
     @property
     def blocks(self) -> int:
-        """How many it saves."""
+        """Returns the number of blocks in this save."""
         return len(self._pages)
 
     @property
     def missing(self) -> list[int]:
-        """The layers that have not been given."""
+        """Returns the layers that have not been passed to `layer` yet."""
         return sorted(self._missing)
 
     def layer(self, layer: int) -> None:
-        """This layer of the pages is computed, and stays as it is until the save is done. Raises
-        InvalidArgument if it was given before, or the save has been committed or aborted; and
-        DeviceFailed, after which the layer is still missing."""
+        """Queues a computed layer for saving. Its memory must not change until the save is done.
+
+        Raises InvalidArgument if the layer was already passed, or the save is committed or aborted.
+        If DeviceFailed is raised, the layer still counts as missing.
+        """
         if not self._open or (layer := self._checked(layer)) not in self._missing:
             why = "it was given before" if self._open else "the save is committed or aborted"
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
         if len(self._missing.intersection(band.layers)) == 1:
-            # Made here, so that a GPU's copy waits for the caller's stream.
+            # Buffers are created in the caller's thread, so the copy waits for its CUDA stream.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
         self._missing.remove(layer)
 
     def commit(self) -> None:
-        """The blocks become readable once all layers have arrived. Raises InvalidArgument, and
-        stores nothing, if a layer was not given."""
+        """Makes the blocks readable once all layers have been written. If a layer is missing,
+        aborts the save and raises InvalidArgument.
+        """
         if self._open and self._missing:
             self.abort()
             raise InvalidArgument(f"layer {min(self._missing)} was not given; nothing is stored")
         self._end(self._commit)
 
     def abort(self) -> None:
-        """Nothing is stored, unless it was committed before."""
+        """Cancels the save so that nothing is stored. Has no effect after `commit`."""
         self._end(lambda: self._failed(Status.CANCELLED))
 
     def wait(self, timeout: float | None = None) -> PutResult:
-        """The result, as `put` has it; a save that was not committed is aborted first. Raises
-        TimeoutError after `timeout` seconds, and what `put` raises."""
-        if not self.done():  # one that has failed still takes its layers, whoever looks at it
+        """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
+        TimeoutError after `timeout` seconds, and the errors of `Store.put`.
+        """
+        # A save that has already failed is left open, so that later `layer` calls do not raise.
+        if not self.done():
             self.abort()
         return super().wait(timeout)
 
@@ -261,13 +284,15 @@ class LayerSave(_Steps[PutResult]):
     def _let_go(self) -> None:
         grants, self._grants = self._grants, None
         if grants is not None:
-            grants.abort()  # of no effect after a commit
+            grants.abort()  # Aborting has no effect after a commit.
 
 
 class LayerLoad(_Steps[GetResult]):
-    """Made by `load_layers`. It loads the leading blocks that are held, each layer checked.
+    """A layer-wise load, returned by `load_layers`. It loads the cached prefix and verifies each
+    layer.
 
-    Blocks on SSD that exceed a node's DRAM come in several passes, and the layers with the last.
+    If blocks on SSD do not all fit in the node's DRAM, they are loaded in several passes. Layers
+    then become ready only during the last pass.
     """
 
     def __init__(
@@ -278,18 +303,22 @@ class LayerLoad(_Steps[GetResult]):
     ) -> None:
         super().__init__(call)
         self._lease_from, self._is_held = lookup, is_held
-        self._first, self._has_more = 0, False  # this pass's first block, and whether one follows
+        # The current pass starts at block `_first`, and `_has_more` says if another pass follows.
+        self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
-        self._good = self._arrived = 0  # leading blocks without a fault so far, and layers
-        # Made here, so that a GPU's copy waits for the caller's stream as it is now.
+        # `_good` counts the leading blocks without errors, and `_arrived` the layers loaded so far.
+        self._good = self._arrived = 0
+        # Buffers are created now, so copies wait only for work already on the caller's CUDA stream.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
-        """Waits until this layer and all before it have come; for how many leading blocks they
-        have. A later layer may still fail, so only `wait` says that a page is whole. Raises
-        TimeoutError after `timeout` seconds, and what `get` raises."""
+        """Waits until all layers up to and including `layer` have arrived, and returns the number
+        of leading blocks that have them. A later layer may still fail, so only `wait` confirms that
+        a page is complete. Raises TimeoutError after `timeout` seconds, and the errors of
+        `Store.get`.
+        """
         layer = self._checked(layer)
         self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
         if self._error is not None:
@@ -310,7 +339,9 @@ class LayerLoad(_Steps[GetResult]):
         return self._read(0)
 
     def _read(self, number: int) -> GetResult | None:
-        """One band. The next queues behind those of other loads, so all advance together."""
+        """Reads one band of layers, then queues the next band behind other loads, so that
+        concurrent loads advance together.
+        """
         assert self._leases is not None
         band, buffers = self._bands[number], self._buffers[number]
         first, good = self._first, self._good
@@ -337,7 +368,9 @@ class LayerLoad(_Steps[GetResult]):
         return None
 
     def _begin_next_pass(self) -> None:
-        """The first pass has waited for the caller's stream, so this one need not."""
+        """Releases the loaded blocks and starts on the remaining ones. Only the first pass needs to
+        wait for the caller's CUDA stream.
+        """
         self._let_go()
         self._first = self._good
         pages = self._pages[self._first :]

@@ -1,5 +1,7 @@
-"""Leads a rank's keys to a replicated KV head that `register_groups` has stored once for all its
-ranks, under the key of a smaller tensor-parallel size. Threads: any.
+"""Maps a rank's keys to the shard that it shares with other ranks.
+
+When several ranks hold the same KV head, a `GroupCache` stores it once, under the key of a smaller
+tensor-parallel size. Calls such as `get` use this module to find that key, from any thread.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class SharedShard:
-    """The shard of the primary group that a store's rank shares with others."""
+    """Translates a rank's keys when several ranks hold the same KV shard, which is stored once.
+    Only the primary KV group is covered.
+    """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
         self._spec, self._native = keys.spec, native
@@ -27,28 +31,35 @@ class SharedShard:
 
     @classmethod
     def of(cls, spec: BlockSpec, native: _core.Store) -> SharedShard | None:
-        """None if the spec's ranks share no shard."""
+        """Returns the SharedShard for `spec`, or None if every rank has a distinct shard."""
         if not isinstance(spec, GroupSpec):
             return None
         keys = GroupKeys(spec)
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """The keys, with that of the shared shard in place of each that is this rank's."""
+        """Returns `keys` with each of this rank's keys replaced by the shared shard's key."""
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
         return np.where((keys == own).all(axis=1, keepdims=True), shared, keys)
 
     def stored(self, keys: KeyArray) -> KeyArray:
-        """The same, but a key stays if it is held itself, as a `put` and 0.4 store it."""
+        """Returns the keys under which the blocks are stored. A rank's own key is kept if it
+        exists, since `put` and release 0.4 store under that key. Otherwise the shared shard's key
+        is used.
+        """
         found = self.aliases(keys)
-        with contextlib.suppress(NodeUnavailable):  # The call that follows reports that.
+        # If the node is unavailable, the caller's next request reports the error.
+        with contextlib.suppress(NodeUnavailable):
             held = np.fromiter(self._native.exists(keys), np.bool_, len(keys))
             found[held] = keys[held]
         return found
 
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
-        """The chain and the ranks for a match. One of all ranks has one size, that of its start."""
+        """Returns the keys and the rank count to use for a prefix match. A match across ranks needs
+        a single tensor-parallel size, so the first block after `skip` decides between per-rank and
+        shared keys.
+        """
         found = self.stored(chain)
         if ranks == 1:
             return found, ranks
