@@ -25,7 +25,7 @@ from kvstore.cli.shared import (
 from kvstore.config import size_text
 from kvstore.replay.bench import BenchOptions, BenchReport, TransferFigures, measure
 
-TOO_LARGE = "Try a smaller --total: it is taken up to four times."
+TOO_LARGE = "Try a smaller --total: the run needs up to four times that much memory."
 
 BlockBytes = Annotated[
     int,
@@ -39,7 +39,7 @@ Total = Annotated[
         parser=parse_size,
         metavar="SIZE",
         show_default="256MiB",
-        help="Bytes of one round, beyond the CPU's caches. The run takes up to 4 times as much.",
+        help="Bytes per round; should exceed the CPU's caches. Memory use is up to 4 times this.",
     ),
 ]
 

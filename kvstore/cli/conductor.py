@@ -81,9 +81,7 @@ MasterCa = Annotated[
 ]
 TokenFile = Annotated[
     Path | None,
-    typer.Option(
-        metavar="PATH", help="The file of the token that --master wants from other hosts."
-    ),
+    typer.Option(metavar="PATH", help="The token file for a --master on another host."),
 ]
 FirstToken = Annotated[
     float | None,
@@ -166,7 +164,7 @@ def serve_command(
         typer.Option(min=0, help="A prompt with fewer uncached tokens skips the prefill engines."),
     ] = LOCAL_TOKENS,
     block_tokens: Annotated[
-        int, typer.Option(min=1, help="Prompts are compared in steps of so many tokens.")
+        int, typer.Option(min=1, help="Prompts are compared in blocks of this many tokens.")
     ] = 16,
     remembered_blocks: Annotated[
         int,
@@ -178,7 +176,7 @@ def serve_command(
         str, typer.Option(metavar="SIZE", help="A request with a larger body gets 413.")
     ] = BODY_MAX,
     drain_s: Annotated[
-        float, typer.Option(help="Seconds that running answers get after a signal.")
+        float, typer.Option(help="Seconds that running responses get to finish at shutdown.")
     ] = DRAIN_S,
     explain: Annotated[
         bool,

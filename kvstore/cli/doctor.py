@@ -147,7 +147,7 @@ def disk() -> Finding:
         ):
             way = store._native.node().ssd_way()
     except KvstoreError as error:
-        return Finding("SSD tier", "note", str(error), "Only what --ssd needs; else nothing to do.")
+        return Finding("SSD tier", "note", str(error), "This matters only if you use --ssd.")
     if way == "io_uring":
         return Finding("SSD tier", "ok", way)
     return Finding(
@@ -235,7 +235,7 @@ def _moves_a_block(node: NodeAddress, way: str) -> Finding:
             about, "broken", str(error), "Clients on a node's machine need it to be fast."
         )
     if back != block:
-        return Finding(about, "broken", "other bytes came back", "Please report it.")
+        return Finding(about, "broken", "wrong bytes came back", "Please report it.")
     return Finding(about, "ok", f"a block went to a node and came back{lanes}")
 
 
@@ -283,7 +283,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
     about = node.address
     if ":" in about and is_wildcard(split_address(about.partition(",")[0], "--connect")[0]):
         yield Finding(
-            about, "broken", "a wildcard is no address of a host", "Name the node's own address."
+            about, "broken", "a wildcard is not a host's address", "Name the node's own address."
         )
         return
     try:
@@ -398,7 +398,7 @@ def token(file: Path | None) -> Finding:
             "token",
             "note",
             "none given",
-            "Nodes and masters then listen on this machine only. To look at one: --token-file PATH",
+            "Nodes and masters then listen on this machine only. To check one: --token-file PATH",
         )
     try:
         parse_token(file)

@@ -196,7 +196,7 @@ class _Steps:
     def _bytes(self, name: str) -> Finding:
         self._begin(name)
         wrong = [" and ".join(each) for each in ask(self._ranks, "wrong_layouts")]
-        whys = [each and f"pages of {each} came back with other bytes" for each in wrong]
+        whys = [each and f"pages of {each} came back with wrong bytes" for each in wrong]
         return _ability(name, whys, _STAGED_ADVICE)
 
     def _speeds(
@@ -216,7 +216,9 @@ class _Steps:
                 yield beside_plain(about, measure("store_speed", to_gpu, layout), plain, advice)
                 if self._has_kernel and not of_socket:
                     bare = measure("unchecked_speed", to_gpu, layout)
-                    mend = "The kernel gains by KVSTORE_GPU_SMS, and DMA by a driver for CUDA 12.8."
+                    mend = (
+                        "Raise KVSTORE_GPU_SMS for the kernel, or use a CUDA 12.8 driver for DMA."
+                    )
                     yield beside_plain(f"{about}, no checksums", bare, plain, mend)
 
     def _neighbours(self) -> Iterator[Finding]:

@@ -83,7 +83,7 @@ def _confidential_computing() -> Finding:
         failure = error
     if failure:
         advice = "Ask nvidia-smi conf-compute -f."
-        return Finding(about, "note", f"NVML does not tell ({failure})", advice)
+        return Finding(about, "note", f"NVML does not report it ({failure})", advice)
     if state[1]:
         advice = "The driver encrypts each copy, and pins no pool. Set KVSTORE_GPU_PATH=staged."
         return Finding(about, "note", "on; target: off", advice)

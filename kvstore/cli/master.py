@@ -62,18 +62,17 @@ def master_command(
         Path | None,
         typer.Option(
             metavar="PEM",
-            help="Who signs the certificates of gRPC's callers. Every caller then needs one, and "
-            "no token.",
+            help="The CA for gRPC client certificates. Every caller then needs one, and no token.",
         ),
     ] = None,
     grpc_auth_loopback: Annotated[
         bool,
-        typer.Option("--grpc-auth-loopback", help="gRPC wants the token from this host too."),
+        typer.Option("--grpc-auth-loopback", help="Require the gRPC token from this host too."),
     ] = False,
     grpc_open: Annotated[
         bool,
         typer.Option(
-            "--grpc-open", help="gRPC wants no token: whoever reaches it can clear every namespace."
+            "--grpc-open", help="Require no token for gRPC: any caller can clear every namespace."
         ),
     ] = False,
     metrics_tenants: Annotated[
@@ -94,15 +93,15 @@ def master_command(
         list[str],
         typer.Option(
             metavar="URL",
-            help="An endpoint of the etcd in which several masters keep that, and elect their "
+            help="An etcd endpoint where several masters keep their state and elect their "
             "leader; it may be given several times.",
         ),
     ] = [],  # noqa: B006 - typer copies it
     etcd_prefix: Annotated[
-        str, typer.Option(metavar="KEY", help="Each cluster in one etcd needs its own.")
+        str, typer.Option(metavar="KEY", help="The key prefix in etcd, unique to each cluster.")
     ] = ETCD_PREFIX,
     etcd_ca: Annotated[
-        Path | None, typer.Option(metavar="PEM", help="Who has signed etcd's certificate.")
+        Path | None, typer.Option(metavar="PEM", help="The CA that signed etcd's certificate.")
     ] = None,
     etcd_cert: Annotated[
         Path | None, typer.Option(metavar="PEM", help="This master's certificate for etcd.")

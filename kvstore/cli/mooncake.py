@@ -20,7 +20,7 @@ def mooncake_command(
         typer.Argument(metavar="COMMAND", help="The program, with its own arguments."),
     ] = None,
     path: Annotated[
-        bool, typer.Option("--path", help="Print the folder to put first in PYTHONPATH, and end.")
+        bool, typer.Option("--path", help="Print the folder to put first in PYTHONPATH, and exit.")
     ] = False,
 ) -> None:
     """Run a program with kvstore in place of the `mooncake.store` module. Give the program the

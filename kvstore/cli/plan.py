@@ -95,12 +95,12 @@ def plan_command(
             show_default="lru",
         ),
     ] = None,
-    dram_price: Annotated[float | None, _option("PRICE", "Of a GiB of DRAM for a month.")] = None,
+    dram_price: Annotated[float | None, _option("PRICE", "DRAM's price per GiB-month.")] = None,
     ssd_price: Annotated[
         float | None,
-        _option("PRICE", "Of a GiB of SSD for a month. Sizes beyond today's DRAM are then SSD."),
+        _option("PRICE", "SSD's price per GiB-month. Sizes beyond today's DRAM are then SSD."),
     ] = None,
-    gpu_price: Annotated[float | None, _option("PRICE", "Of a GPU for an hour.")] = None,
+    gpu_price: Annotated[float | None, _option("PRICE", "The price per GPU-hour.")] = None,
     prefill_speed: Annotated[
         float | None, _option("TOKENS", "The prompt tokens that one GPU computes in a second.")
     ] = None,
@@ -208,7 +208,7 @@ def _model_bytes(model: str | None, dtype: str | None, given: str | None) -> Mod
 
 def _today(dram: str | None, ssd: str | None, *, on_ssd: bool) -> tuple[int, int]:
     if dram is None and (ssd is not None or on_ssd):
-        raise InvalidArgument("an SSD tier stands behind DRAM; give --dram too")
+        raise InvalidArgument("an SSD tier needs a DRAM pool; give --dram too")
     return parse_bytes(dram, "--dram") if dram else 0, parse_bytes(ssd, "--ssd") if ssd else 0
 
 

@@ -160,7 +160,9 @@ def demo_command(
             f"{summary.distinct_blocks:,} distinct; blocks of {size_text(block_bytes)}"
         )
         if node is not None and nodes > 1:
-            raise InvalidArgument("--nodes with --connect; either a cluster of its own or that one")
+            raise InvalidArgument(
+                "--nodes with --connect; either start a cluster or connect to one"
+            )
         replicas = replicas or (2 if nodes >= 3 else 1)
         first = ReplayOptions(
             block_bytes=block_bytes, clients=clients, nodes=nodes, replicas=replicas
@@ -411,7 +413,7 @@ def _print_reports(
     if reports[-1].node_killed and reports[-1].replicas > 1:
         print(
             f"Repair copied {size_text(reports[-1].repaired_bytes)} between the others; "
-            f"{reports[-1].short_blocks:,} blocks are still short of replicas."
+            f"{reports[-1].short_blocks:,} blocks are still under-replicated."
         )
     if reports[0].clients > 1:
         print(

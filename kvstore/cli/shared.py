@@ -85,7 +85,7 @@ Metrics = Annotated[
 StopOnEof = Annotated[
     bool,
     typer.Option(
-        "--stop-on-eof", help="Stop when stdin closes, and so with the process that started it."
+        "--stop-on-eof", help="Stop when stdin closes, for example when the parent process exits."
     ),
 ]
 

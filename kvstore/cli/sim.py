@@ -220,7 +220,7 @@ def paper_command(
             note(f"written: {write_report(out, found)}")
 
 
-@sim_app.command(name="live", short_help="The simulator beside real processes.")
+@sim_app.command(name="live", short_help="Compare the simulator with real processes.")
 def live_command(
     requests: Annotated[int, typer.Option(min=1, help="Requests in each trace.")] = LIVE.requests,
     seeds: Annotated[

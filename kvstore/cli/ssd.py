@@ -18,7 +18,7 @@ from kvstore.journal import read_journal
 
 SPACES_SHOWN: Final = 20
 
-ssd_app = typer.Typer(help="Look into the SSD tier.", no_args_is_help=True, rich_markup_mode=None)
+ssd_app = typer.Typer(help="Inspect the SSD tier.", no_args_is_help=True, rich_markup_mode=None)
 
 
 @ssd_app.callback()
@@ -28,7 +28,7 @@ def ssd() -> None:
 
 @ssd_app.command()
 def inspect(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="One --ssd of a node.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A node's --ssd folder.")],
     as_json: Json = False,
 ) -> None:
     """Show the contents of one disk according to its journal. This also works while the node runs,

@@ -245,7 +245,7 @@ def list_namespaces(
 @namespaces_app.command()
 def clear(
     name: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="As the list shows it, or longer.")
+        str | None, typer.Argument(metavar="[ID]", help="A namespace's id, or its prefix.")
     ] = None,
     tenant: Annotated[str | None, typer.Option(help="Every namespace of this tenant.")] = None,
     model: Annotated[str | None, typer.Option(help="Every namespace of this model.")] = None,

@@ -63,7 +63,7 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
         "KvstoreNodeSilent",
     ),
     "nodes_lost": Cause(
-        "Silent nodes were struck off, and have no successor",
+        "Silent nodes have expired, and were not replaced",
         "The store is smaller by their memory.",
         "Start them, or others. If the cluster was meant to shrink, this ends after an hour.",
         "KvstoreNodesLost",
@@ -71,7 +71,7 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
     "removals_failing": Cause(
         "Removals fail",
         "Removals, clears and upserts raise errors, and their blocks may still be read.",
-        "Mend the named node, or else the masters, and call again. The error has the cause.",
+        "Fix the named node, or else the masters, and call again. The error has the cause.",
         "KvstoreRemovalsFail",
     ),
     "disk_full": Cause(
@@ -93,7 +93,7 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
         "KvstoreNodeSlow",
     ),
     "replicas_missing": Cause(
-        "Blocks stay short of replicas",
+        "Blocks stay under-replicated",
         "They are lost if one more node fails.",
         "Wait while their number falls. Otherwise add a node on another host.",
         "KvstoreShortOfReplicas",

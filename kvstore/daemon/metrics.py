@@ -85,7 +85,7 @@ POOL_GAUGES: Final = {
     "eviction_age_s": "Seconds since the next block that a node loses was used",
     "free_bytes": "Bytes that a node can take before it evicts; placement fills these first",
     "draining": "1: the node moves its blocks to others, and gets no puts",
-    "short_blocks": "Blocks short of replicas, of those that a node answers for",
+    "short_blocks": "Under-replicated blocks that a node is responsible for",
 }
 POOL_NAMES: Final = {"eviction_age_s": "eviction_age_seconds"}
 COPIED: Final = "Payload copied to a node from others: for repair, drain, hot blocks, or a request"
@@ -283,8 +283,8 @@ def health_figures(
     problems: Sequence[Problem], nodes: Iterable[Mapping[str, Any]], failed_removals: int
 ) -> Iterator[Metric]:
     """Yields a master's metrics on cluster health and on failures that clients have reported."""
-    yield GaugeMetricFamily("kvstore_healthy", "1: the verdict names no problem", not problems)
-    words = "1 for each problem of the verdict, with the daemon that has it"
+    yield GaugeMetricFamily("kvstore_healthy", "1: the cluster has no health problem", not problems)
+    words = "1 for each health problem, with the daemon that has it"
     family = GaugeMetricFamily("kvstore_health_problem", words, labels=["cause", "subject"])
     for each in problems:
         family.add_metric([each.cause, each.subject], 1)
@@ -332,7 +332,7 @@ def demand_figures(demand: Demand) -> Iterator[Metric]:
     for point in demand.curve.points:
         curve.add_metric([f"{point.factor:g}"], point.hit_ratio)
     yield curve
-    words = "1 for the eviction policy in force; it is lru while adaptive measures no gain"
+    words = "1 for the active eviction policy; it is lru while adaptive measures no gain"
     policy = GaugeMetricFamily("kvstore_policy_in_force", words, labels=["policy"])
     for name in sorted({demand.curve.policy, demand.policy_in_force, "lru"} - {""}):
         policy.add_metric([name], name == demand.policy_in_force)

@@ -45,7 +45,7 @@ class Quota:
     def __post_init__(self) -> None:
         for name, most in asdict(self).items():
             if most is not None and (type(most) is not int or not 0 <= most <= QUOTA_MAX):
-                raise InvalidArgument(f"the quota for {name} is no number of bytes")
+                raise InvalidArgument(f"the quota for {name} is not a valid number of bytes")
 
 
 @dataclass(frozen=True, slots=True)

@@ -233,7 +233,7 @@ def _nodes(nodes: Sequence[Mapping[str, Any]]) -> str:
         "DRAM",
         "SSD",
         "blocks in DRAM",
-        "short of replicas",
+        "under-replicated",
         "copied",
     )
     return _table(heads, rows) if nodes else "<p>No node has joined.</p>"

@@ -105,7 +105,7 @@ class Tenants:
             raise InvalidArgument(f"id {show(name.hex())} is no namespace's; list them")
         if not self._master.settled():
             raise StateUnavailable(
-                "the master has just started, or misses nodes; again in some seconds"
+                "the master has just started, or misses nodes; retry in a few seconds"
             )
         version = await self._leadership.clear(name)
         self._log.write("info", "namespace cleared", {"id": name.hex(), "version": version})

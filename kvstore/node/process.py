@@ -272,7 +272,7 @@ def _listen(
             )
         except CannotListen as error:
             raise CannotListen(
-                f"{error}; stop who has it, or give another by --listen or --socket"
+                f"{error}; stop the process that uses it, or give another by --listen or --socket"
             ) from None
     return server, path
 

@@ -317,7 +317,7 @@ class GroupCache(PageTransfers):
             self._check_whole(span.group)
             size = self._keys.own_size(span.group)
             if set(span.writers) - {size}:
-                raise InvalidArgument("blocks of another number of ranks come whole; use load()")
+                raise InvalidArgument("blocks of another TP size cannot load by layer; use load()")
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
             gets.append((span.group, numbers, row[span.first : span.end]))
         if not gets:

@@ -132,7 +132,7 @@ class _Steps(Generic[T]):
                 self._changed.wait_for(self.done)
                 raise
         if not in_time:
-            raise TimeoutError(f"the transfer has not come so far after {timeout} s")
+            raise TimeoutError(f"the transfer is still in progress after {timeout} s")
 
     def _checked(self, layer: int) -> int:
         return check_int("layer", layer, 0, self._bands[-1].layers[-1])
