@@ -83,14 +83,14 @@ TokenFile = Annotated[
     Path | None,
     typer.Option(metavar="PATH", help="The token file for a --master on another host."),
 ]
-FirstToken = Annotated[
+Ttft = Annotated[
     float | None,
     typer.Option(
         help="With --admission: the TTFT objective, in seconds.",
         show_default=str(OBJECTIVES.ttft_s),
     ),
 ]
-NextToken = Annotated[
+Tbt = Annotated[
     float | None,
     typer.Option(
         help="With --admission: the TBT objective, in seconds.",
@@ -148,8 +148,8 @@ def serve_command(
             help=f"Admission control (early rejection): {', '.join(ADMISSIONS)}.",
         ),
     ] = "none",
-    ttft_s: FirstToken = None,
-    tbt_s: NextToken = None,
+    ttft_s: Ttft = None,
+    tbt_s: Tbt = None,
     cost: Annotated[
         str | None,
         typer.Option(

@@ -96,7 +96,7 @@ def _guarded(about: str, check: Callable[[], Iterable[Finding]]) -> Iterator[Fin
         yield Finding(about, "broken", f"the check has failed: {type(error).__name__}: {error}")
 
 
-def verdict(node: NodeAddress) -> Iterator[Finding]:
+def store_health(node: NodeAddress) -> Iterator[Finding]:
     """Yields the health problems of the store at --connect, the same that `kvstore stat` shows."""
     problems = health_at(node.address, node.token).problems
     if not problems:
@@ -145,15 +145,15 @@ def disk() -> Finding:
             tempfile.TemporaryDirectory(prefix="kvstore-doctor-") as folder,
             kvstore.open(SPEC, dram=8 * BLOCK_BYTES, ssd=folder, ssd_capacity="16MiB") as store,
         ):
-            way = store._native.node().ssd_way()
+            io_backend = store._native.node().ssd_way()
     except KvstoreError as error:
         return Finding("SSD tier", "note", str(error), "This matters only if you use --ssd.")
-    if way == "io_uring":
-        return Finding("SSD tier", "ok", way)
+    if io_backend == "io_uring":
+        return Finding("SSD tier", "ok", io_backend)
     return Finding(
         "SSD tier",
         "note",
-        way,
+        io_backend,
         "io_uring is faster. Either it was not there when kvstore was built (install liburing-dev "
         "and build again), or the kernel or the container forbids it.",
     )
@@ -212,24 +212,24 @@ def transports() -> Iterator[Finding]:
     with tempfile.TemporaryDirectory(prefix="kvstore-doctor-") as folder:
         try:
             with running_node(Path(folder), *options) as (node, _):
-                for way in ("shm", "tcp"):
-                    yield _moves_a_block(node, way)
+                for transport in ("shm", "tcp"):
+                    yield _moves_a_block(node, transport)
                 yield _ucx(node, version, missing)
         except KvstoreError as error:
             yield Finding("node", "broken", str(error), "No kvstore node can run here.")
 
 
-def _moves_a_block(node: NodeAddress, way: str) -> Finding:
-    about = {"shm": "shared memory", "tcp": "TCP", "ucx": "UCX"}[way]
+def _moves_a_block(node: NodeAddress, transport: str) -> Finding:
+    about = {"shm": "shared memory", "tcp": "TCP", "ucx": "UCX"}[transport]
     block, back = os.urandom(BLOCK_BYTES), bytearray(BLOCK_BYTES)
     try:
         with kvstore.connect(
-            node.address, SPEC, token=node.token, transport=way, timeout_s=10.0
+            node.address, SPEC, token=node.token, transport=transport, timeout_s=10.0
         ) as store:
-            stored = store.put([way], [block])
-            if not stored.ok or not store.get([way], [back]).ok:
+            stored = store.put([transport], [block])
+            if not stored.ok or not store.get([transport], [back]).ok:
                 return Finding(about, "broken", stored.message or "a block did not come back")
-            lanes = f", by {store.transport_reason}" if way == "ucx" else ""
+            lanes = f", by {store.transport_reason}" if transport == "ucx" else ""
     except KvstoreError as error:
         return Finding(
             about, "broken", str(error), "Clients on a node's machine need it to be fast."
@@ -289,7 +289,7 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
     try:
         with kvstore.connect(about, _own(SPEC, node.token), token=node.token or None) as store:
             why, is_cluster = store.transport_reason, store.transport == "cluster"
-            yield from _guarded("health", lambda: verdict(node))
+            yield from _guarded("health", lambda: store_health(node))
             yield Finding(
                 about, "ok", f"answers, by {store.transport}" + (f": {why}" if why else "")
             )
@@ -354,7 +354,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
         ) as store:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
-            way, usage = store.transport, store.usage()
+            transport, usage = store.transport, store.usage()
             if came:  # The probe block came back, so a failure of the removal points to a disk.
                 advice = CAUSES["disk_off"].remedy
             try:
@@ -381,7 +381,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
     if node.get("slow"):
         advice = CAUSES["node_slow"].remedy
         return Finding(about, "note", "clients find it slow, and avoid it", advice)
-    found = f"a block went there and came back, by {way}"
+    found = f"a block went there and came back, by {transport}"
     if usage.ssd_capacity_bytes:
         wear = usage.ssd_daily_bytes / usage.ssd_capacity_bytes
         found += f"; its SSD tier has had {wear:,.1f} drive writes a day since its start"
@@ -501,9 +501,9 @@ def _print(findings: Sequence[Finding]) -> None:
     for unbroken in (True, True, False):
         table.add_column(no_wrap=unbroken, overflow="fold")
     for finding in findings:
-        told = Text(finding.found)
+        text = Text(finding.found)
         if finding.advice:
-            told.append(f"\n{finding.advice}", style="dim")
+            text.append(f"\n{finding.advice}", style="dim")
         about = Text(finding.about.replace(",", ",\n"))  # Each address gets its own line.
-        table.add_row(Text(finding.state, style=STATES[finding.state]), about, told)
+        table.add_row(Text(finding.state, style=STATES[finding.state]), about, text)
     Console().print(table)

@@ -126,7 +126,7 @@ def explain_command(
             )
         if ids is None:
             chosen = replace(everything, namespaces=spaces, ended=None)
-            _print_demand(chosen if namespace else everything, as_json)
+            _print_hit_stats(chosen if namespace else everything, as_json)
             return
         if not 0 < len(spaces) <= NAMESPACES_MAX:
             raise InvalidArgument(
@@ -265,7 +265,7 @@ def demand_fields(demand: Demand) -> dict[str, Any]:
     }
 
 
-def _print_demand(demand: Demand, as_json: bool) -> None:
+def _print_hit_stats(demand: Demand, as_json: bool) -> None:
     if as_json:
         more = {"warnings": split_warnings(demand)}
         print_json(headline_fields(demand) | demand_fields(demand) | more)

@@ -19,7 +19,7 @@ from kvstore.daemon.health import (
 )
 from kvstore.errors import InvalidArgument, KvstoreError
 
-_NOT_TOLD: Final = {"version": "", "unreachable": False, "disks_full": 0}
+_UNREPORTED_DEFAULTS: Final = {"version": "", "unreachable": False, "disks_full": 0}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,16 +47,16 @@ class _Answer:
 
     server: str
     version: str
-    standing: MasterStanding | None = None
-    verdict: Mapping[str, Any] | None = None
+    status: MasterStanding | None = None
+    report: Mapping[str, Any] | None = None
     leader: str = ""  # Only masters older than 0.5 report the leader's name in this field.
 
     @property
     def authority(self) -> tuple[bool, ...]:
-        own = self.standing
+        own = self.status
         if own is None:
             return ()
-        return self.verdict is not None, own.role == "leader", own.state_up, not own.behind
+        return self.report is not None, own.role == "leader", own.state_up, not own.behind
 
 
 def health_at(servers: str, token: bytes) -> Health:
@@ -77,14 +77,14 @@ def health_at(servers: str, token: bytes) -> Health:
     answers.sort(key=lambda each: each.authority, reverse=True)
     best, answering = answers[0], ",".join(each.server for each in answers)
     nodes, sums = _core.nodes_at(answering, token, ASK_S * 10**9)
-    nodes = [node | _NOT_TOLD for node in nodes]
-    masters = [each.standing for each in answers if each.standing]
-    if best.verdict is not None:
-        nodes = [node | best.verdict["nodes"].get(node["address"], {}) for node in nodes]
-        problems = _problems_in(best.verdict)
+    nodes = [node | _UNREPORTED_DEFAULTS for node in nodes]
+    masters = [each.status for each in answers if each.status]
+    if best.report is not None:
+        nodes = [node | best.report["nodes"].get(node["address"], {}) for node in nodes]
+        problems = _problems_in(best.report)
         problems += (found for each in answers for found in _own_problems(each))
         problems += (problem("master_behind", of.address) for of in masters if of.behind)
-        masters = _masters_in(best.verdict)
+        masters = _masters_in(best.report)
     else:
         if not masters and not sums["index_bytes"]:
             nodes = [node | {"version": f"{best.version}.x"} for node in nodes]
@@ -100,9 +100,9 @@ def _own_problems(answer: _Answer) -> list[Problem]:
     """Returns the problems of the replying master itself. Its own health report is used if there is
     one, because that report ignores brief stalls.
     """
-    if (own := answer.standing) is None:
+    if (own := answer.status) is None:
         return []
-    found = diagnose([], [own]) if answer.verdict is None else _problems_in(answer.verdict)
+    found = diagnose([], [own]) if answer.report is None else _problems_in(answer.report)
     return [of for of in found if of.subject == own.address and of.cause != "mixed_versions"]
 
 
@@ -118,8 +118,8 @@ def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]
     return kept + [problem("master_silent", at, str(error)) for at, error in errors.items()]
 
 
-def _problems_in(verdict: Mapping[str, Any]) -> list[Problem]:
-    return [Problem(**_known(Problem, each)) for each in verdict["problems"]]
+def _problems_in(report: Mapping[str, Any]) -> list[Problem]:
+    return [Problem(**_known(Problem, each)) for each in report["problems"]]
 
 
 def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
@@ -127,26 +127,26 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         wire = _core.DemandLink(server, token, ASK_S * 10**9).wire_version()
         version = version_of_wire(wire)
         try:
-            told = call(server, token, {"do": "health" if wire >= 5 else "list"})
+            reply = call(server, token, {"do": "health" if wire >= 5 else "list"})
         except InvalidArgument:
             # Nodes, and masters with wire version 1, do not support admin calls.
             return _Answer(server, version)
     except KvstoreError as error:
         return error
     if wire >= 5:
-        own = next(each for each in _masters_in(told) if each.address == told["address"])
-        return _Answer(server, version, own, told)
-    older = told["master"]
+        own = next(each for each in _masters_in(reply) if each.address == reply["address"])
+        return _Answer(server, version, own, reply)
+    older = reply["master"]
     role = "leader" if older["leads"] else "standby"
     own = MasterStanding(server, version, role, older["behind"], older["state_up"])
     knows_leader = older["term"] > 0 and older["state_up"]
     return _Answer(server, version, own, leader=older.get("leader", "another") * knows_leader)
 
 
-def _masters_in(verdict: Mapping[str, Any]) -> list[MasterStanding]:
-    return [MasterStanding(**_known(MasterStanding, each)) for each in verdict["masters"]]
+def _masters_in(report: Mapping[str, Any]) -> list[MasterStanding]:
+    return [MasterStanding(**_known(MasterStanding, each)) for each in report["masters"]]
 
 
-def _known(kind: type[Problem | MasterStanding], told: Mapping[str, Any]) -> dict[str, Any]:
+def _known(kind: type[Problem | MasterStanding], reply: Mapping[str, Any]) -> dict[str, Any]:
     """Keeps only the fields that the dataclass `kind` has, since a newer master may send more."""
-    return {field.name: told[field.name] for field in fields(kind)}
+    return {field.name: reply[field.name] for field in fields(kind)}

@@ -65,10 +65,10 @@ def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}
     tables = {key: _core.read_region(value) for key, value in journal.items() if key[:1] == b"r"}
     for key, table in tables.items():
-        life, lines = table or (0, [])
+        generation, lines = table or (0, [])
         for position, _, _, namespace, version, length, _ in lines:
             removed = journal.get(b"x" + key[1:] + position.to_bytes(4, "big"), b"0")
-            if int(removed, 16) != life and version >= versions.get(namespace, 1):
+            if int(removed, 16) != generation and version >= versions.get(namespace, 1):
                 blocks[namespace.hex()] += 1
                 payload[namespace.hex()] += length
     return {

@@ -201,8 +201,8 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
         yield f"and {len(rest):,} more; --json has all"
     where = f"an index of {size_text(sums['index_bytes'])}" if sums["index_bytes"] else "memory"
     yield f"{counted(sums['keys'], 'block')} in {where}"
-    if short := sum(node["short_blocks"] for node in nodes):
-        yield f"{counted(short, 'copy of a block is', 'copies of blocks are')} under-replicated"
+    if copies := sum(node["short_blocks"] for node in nodes):
+        yield f"{counted(copies, 'copy of a block is', 'copies of blocks are')} under-replicated"
     if copied := sum((Counter(node["copied_bytes"]) for node in nodes), Counter[str]()):
         reasons = ", ".join(f"{size_text(size)} ({reason})" for reason, size in copied.items())
         yield f"copied between nodes: {reasons}"

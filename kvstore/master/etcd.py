@@ -106,12 +106,12 @@ class EtcdState:
         ]
         answer = self._post("kv/txn", {"success": [{"request_range": each} for each in reads]})
         revision = int(answer["header"]["revision"])
-        leader, masters, about, writes, restores, quotas, generations, versions, *roster = (
+        leader, masters, about, writes, restores, quotas, generations, versions, *membership = (
             each["response_range"].get("kvs", []) for each in answer["responses"]
         )
         if self._notice_restore(revision, writes, _version_in(restores[0]) if restores else 0):
             return self._sync(nodes)
-        if not self._take_membership(*roster):
+        if not self._take_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
         # Release 0.2 kept no write counter, so create the counter that reveals data loss in etcd.
@@ -167,8 +167,8 @@ class EtcdState:
     def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStanding, ...]:
         """Returns the status of the other masters, and updates the about/ keys in etcd."""
         heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
-        told = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
-        own = told.pop(self._address, {"lease": ""})["lease"]
+        records = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
+        own = records.pop(self._address, {"lease": ""})["lease"]
         running = len({*heard, self._lease})
         facts = {"lease": self._lease, "version": __version__, "masters": running}
         if not self._refusal and (self._introduced != facts or own not in heard):
@@ -176,7 +176,7 @@ class EtcdState:
             with self._unless_full():
                 self._post("kv/put", {"key": self._key(f"about/{self._address}"), "value": value})
                 self._introduced = facts
-        names = {of["lease"]: (address, of["version"]) for address, of in told.items()}
+        names = {of["lease"]: (address, of["version"]) for address, of in records.items()}
         others = []
         for lease in heard.keys() - {self._lease}:
             address, version = names.get(lease, (f"etcd lease {lease}", "before 0.5"))
@@ -184,11 +184,11 @@ class EtcdState:
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStanding(address, version, role, behind))
         # A silent master counts as missing only until the number of running masters has recovered.
-        saw = {at: of.get("masters", 0) for at, of in told.items() if of["lease"] not in heard}
+        saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
         self._strike_off(silent, missed)
-        return (*others, *(MasterStanding(at, told[at]["version"]) for at in missed))
+        return (*others, *(MasterStanding(at, records[at]["version"]) for at in missed))
 
     def _strike_off(self, silent: list[str], missed: list[str]) -> None:
         now = time.monotonic()

@@ -58,10 +58,10 @@ class Losses:
             for at, (last_s, size) in self._lost.items()
             if at not in up and now - last_s < self._strike_off_s + LOST_S
         }
-        short = max((size for _, size in self._lost.values()), default=0) - len(up)
-        if short <= 0:
+        missing = max((size for _, size in self._lost.values()), default=0) - len(up)
+        if missing <= 0:
             self._lost.clear()
-        return max(0, min(short, len(self._lost)))
+        return max(0, min(missing, len(self._lost)))
 
 
 class HealthWatch:
@@ -110,10 +110,10 @@ class HealthWatch:
     def answer(self) -> dict[str, Any]:
         """Returns a fresh health report for `kvstore stat` and `kvstore doctor`."""
         self.tick()
-        told = ("version", "unreachable", "disks_full")
+        fields = ("version", "unreachable", "disks_full")
         return {
             "problems": [asdict(each) for each in self.problems],
             "masters": [asdict(each) for each in self.masters()],
             "address": self._address,
-            "nodes": {of["address"]: {name: of[name] for name in told} for of in self.nodes()},
+            "nodes": {of["address"]: {name: of[name] for name in fields} for of in self.nodes()},
         }

@@ -38,7 +38,7 @@ class Leadership:
         # Quotas that etcd has lost are kept here until they have been written back.
         self._lost_quotas: dict[str, Quota] = {}
         self._changes_seen = 0
-        self._told: tuple[int, bool] = (0, True)
+        self._logged_role: tuple[int, bool] = (0, True)
         self.quotas: dict[str, Quota] = {}
         self.trouble = ""  # `trouble` has the last sync's error, or is empty after a success.
         self.synced = state is None  # `synced` stays true once the first sync has succeeded.
@@ -67,13 +67,13 @@ class Leadership:
                         await self._sync(state)
                         await self._store_versions_of_nodes(state)
                         await self._store_lost_generations(state)
-                    self._tell("")
+                    self._record_sync_result("")
                 except StateUnavailable as error:
-                    self._tell(str(error))
+                    self._record_sync_result(str(error))
                 on_sync()
                 await _readable(self._master.membership_fd(), _core.timing_s("etcd_sync"))
         finally:
-            self._master.set_leadership(self._told[0], 0, 0)
+            self._master.set_leadership(self._logged_role[0], 0, 0)
             try:
                 if not self.trouble:
                     await self._wait_for(state.close)
@@ -241,16 +241,16 @@ class Leadership:
     async def _wait_for(self, work: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *arguments)
 
-    def _tell(self, trouble: str) -> None:
+    def _record_sync_result(self, trouble: str) -> None:
         if trouble and not self.trouble:
             self._log.write("warning", "state unavailable", {"why": trouble})
         if self.trouble and not trouble:
             self._log.write("info", "state available again", {})
         self.trouble = trouble
         term, leads, _ = self._master.leadership()
-        if term and (term, leads) != self._told:
+        if term and (term, leads) != self._logged_role:
             self._log.write("info", "leads" if leads else "stands by", {"term": term})
-        self._told = (term, leads)
+        self._logged_role = (term, leads)
 
 
 async def _readable(descriptor: int, timeout_s: float) -> None:

@@ -91,12 +91,12 @@ class Service(pb_grpc.MasterServicer):
                 )
             for stripe in reported.stripes:
                 try:
-                    told = self._master.on_stripe(
+                    needs_resync = self._master.on_stripe(
                         node, stripe.stripe, stripe.whole, stripe.keys, stripe.held
                     )
                 except InvalidArgument as error:
                     await _refuse(context, f"stripe {stripe.stripe}: {error}")
-                if told:
+                if needs_resync:
                     await context.abort(
                         grpc.StatusCode.FAILED_PRECONDITION,
                         f"stripe {stripe.stripe}: report it whole first",

@@ -104,7 +104,7 @@ def status_page(
     masters = ((each.address, each.role, each.version) for each in watch.masters())
     return f"""<!doctype html><html lang=en><meta charset=utf-8><meta http-equiv=refresh content=5>
 <meta name=viewport content="width=device-width"><title>kvstore</title><style>{STYLE}</style>
-{_verdict(watch.problems)}
+{_health_header(watch.problems)}
 <section>{_added(demand.recent)}{_hits(demand)}{_twice(demand)}</section>{_splits(demand, names)}
 <h2>Nodes</h2>{_nodes(watch.nodes())}
 <h2>Masters</h2>{_table(("address", "role", "version"), masters)}
@@ -112,7 +112,7 @@ def status_page(
 <h2>Tenants</h2>{_tenants(summary, names)}{hidden}</html>"""
 
 
-def _verdict(problems: Sequence[Problem]) -> str:
+def _health_header(problems: Sequence[Problem]) -> str:
     items = "".join(
         f"<li><b>{_unbroken(sentence)}</b><p>{_unbroken(f'{first.cost} {first.remedy}')}</p></li>"
         for sentence, first in by_cause(problems)

@@ -98,12 +98,12 @@ class _Process:
             return receive(connection)[1]
 
     def reach(self) -> None:
-        self._tell(b"ping", [])
+        self._send(b"ping", [])
 
     def hold(self, pool: Sequence[int], seconds: float) -> None:
-        self._tell(b"%s %f" % (HOLD, seconds), pool)
+        self._send(b"%s %f" % (HOLD, seconds), pool)
 
-    def _tell(self, message: bytes, pool: Sequence[int]) -> None:
+    def _send(self, message: bytes, pool: Sequence[int]) -> None:
         with self._connected() as connection:
             socket.send_fds(connection, [message], pool)
             if connection.recv(MESSAGE_BYTES) != DONE:

@@ -36,7 +36,7 @@ from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
 # Window and state lookups are limited to about this many keys, which take a node about 1 ms.
-_TAIL_KEYS_MAX: Final = 16384
+_SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
 KeyArray = npt.NDArray[np.uint8]
@@ -291,11 +291,11 @@ class GroupMatcher:
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]
         count = sum(keys.own_size(i) * (blocks // keys.step(i)) for i in partial)
         reaches = [0] * len(keys.groups)
-        if count > _TAIL_KEYS_MAX and keys.primary not in partial:
-            tail = max(blocks * size * _TAIL_KEYS_MAX // count, 2 * keys.unit)
+        if count > _SUFFIX_KEYS_MAX and keys.primary not in partial:
+            suffix = max(blocks * size * _SUFFIX_KEYS_MAX // count, 2 * keys.unit)
             for i in partial:
                 window = max(keys.groups[i].window_tokens, 1)
-                reaches[i] = min(-(-(tail + window) // size), blocks)
+                reaches[i] = min(-(-(suffix + window) // size), blocks)
         return reaches
 
 

@@ -150,7 +150,7 @@ class _Steps(Generic[T]):
             error = raised
         if result is not None or error is not None:
             try:
-                self._let_go()
+                self._release()
             except Exception as raised:
                 # Releasing fails if the store is closed, but closing has already freed everything.
                 error = error or raised
@@ -164,7 +164,7 @@ class _Steps(Generic[T]):
         """Returns a result in which every unfinished block has the failure `status`."""
         raise NotImplementedError
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         """Releases the reservations or leases that the transfer still holds on a node."""
         raise NotImplementedError
 
@@ -281,7 +281,7 @@ class LayerSave(_Steps[PutResult]):
     def _failed(self, status: Status, message: str = "") -> PutResult:
         return PutResult(bytes([status]) * len(self._pages), True, message, True, 0)
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         grants, self._grants = self._grants, None
         if grants is not None:
             grants.abort()  # Aborting has no effect after a commit.
@@ -371,7 +371,7 @@ class LayerLoad(_Steps[GetResult]):
         """Releases the loaded blocks and starts on the remaining ones. Only the first pass needs to
         wait for the caller's CUDA stream.
         """
-        self._let_go()
+        self._release()
         self._first = self._good
         pages = self._pages[self._first :]
         self._buffers = [band.pages.buffers(pages, True, False) for band in self._bands]
@@ -386,7 +386,7 @@ class LayerLoad(_Steps[GetResult]):
         lengths = np.where(self._codes == Status.OK, whole, 0).astype(np.uint64)
         return GetResult(self._codes.tobytes(), lengths.tobytes())
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         leases, self._leases, self._buffers = self._leases, None, []
         if leases is not None:
             leases.release()
