@@ -105,7 +105,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Memory must suffice for three pools: this one, a still pinned old one, and rank buffers.
+        # Leave room for the previous pool, which may still be pinned, and for the ranks' buffers.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )

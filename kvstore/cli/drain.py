@@ -91,7 +91,7 @@ def _are(blocks: int) -> str:
 
 
 def _dry_run(node: str, token: bytes, *, as_json: bool) -> int:
-    """Prints which blocks would be lost if the node stopped now, and returns the exit code."""
+    """Prints how many blocks would be lost if the node stopped now, and returns the exit code."""
     stage, found = _core.dry_run_at(node, token, "begin", TIMEOUT_NS)
     console = Console(stderr=True)
     with console.status("counting") if console.is_terminal else nullcontext():

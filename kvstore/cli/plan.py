@@ -175,7 +175,7 @@ def plan_command(
         return
     if demand:
         print(*headline_lines(demand), sep="\n")
-    # A trace always gets a table; a running store needs enough traffic for a forecast first.
+    # For a running store, print the table only if there is enough traffic for a forecast.
     if demand is None or plan.hourly_tokens is not None:
         _print(plan, costs, cheapest)
         if plan.includes_engine_hits:

@@ -42,7 +42,8 @@ from kvstore.daemon.health import MasterStanding
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
-# Batches stay within etcd's 128 operations and 1.5 MiB, even if the last value has 0.5 MiB.
+# These batch limits keep a transaction below etcd's maximum of 128 operations and 1.5 MiB.
+# A batch can exceed WRITE_BYTES by its last value, which has at most 0.5 MiB.
 WRITES_MAX: Final = 100
 WRITE_BYTES: Final = 256 << 10
 
@@ -114,7 +115,7 @@ class EtcdState:
         if not self._take_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
-        # Release 0.2 kept no write counter, so create the counter that reveals data loss in etcd.
+        # Create the write counter if it is missing (as after 0.2), so that data loss is detectable.
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
@@ -225,7 +226,7 @@ class EtcdState:
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        # The restore count is compared first, since a repaired etcd may show fewer writes.
+        # A lower write count means data loss, unless another master has already handled a restore.
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
@@ -265,7 +266,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # The put is in the failure branch, because etcd's comparison also fails for a missing key.
+        # Write unless the stored value is greater; this form also covers a key that does not exist.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

@@ -271,7 +271,7 @@ async def _run(
     ) as page:
         if page is not None:
             log.write("info", "metrics", {"page": f"http://{page}/metrics"})
-        # With --stop-on-eof the master is a child process, and the systemd unit is its parent's.
+        # With --stop-on-eof the master is a child process, so only its parent may notify systemd.
         if not until_eof:
             notify_ready(environment, log)
         await _until_stopped(tick, until_eof)

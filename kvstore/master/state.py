@@ -57,7 +57,7 @@ class Synced:
     generations: dict[str, int]  # Only tenants whose token was revoked have a generation.
     term: int = 0
     leads_until: int = FOR_EVER
-    # After this time the namespace versions may be stale, since another master may have cleared.
+    # After this time `versions` may be stale, as another master may have cleared a namespace.
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.

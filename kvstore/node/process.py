@@ -114,11 +114,11 @@ def run_node(
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
             _join_masters(server, token, options)
             if_start_fails.pop_all()
-            # With --stop-on-eof the node is a child process, and the systemd unit is its parent's.
+            # With --stop-on-eof the node is a child process, so only its parent may notify systemd.
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # An outdated disk may have put removed blocks in DRAM, so skip warm restart and drain.
+        # Blocks loaded from an outdated SSD copy must not survive by warm restart or by draining.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None

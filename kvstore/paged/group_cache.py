@@ -259,7 +259,7 @@ class GroupCache(PageTransfers):
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # A put's last key is evicted first, so reverse to evict the earliest tokens first.
+                # The keys are reversed so that blocks farthest from the window are evicted first.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])
