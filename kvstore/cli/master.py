@@ -1,4 +1,4 @@
-"""`kvstore master`: serving a cluster's map and index."""
+"""`kvstore master`: parses the flags and runs a cluster's master."""
 
 from __future__ import annotations
 
@@ -62,18 +62,17 @@ def master_command(
         Path | None,
         typer.Option(
             metavar="PEM",
-            help="Who signs the certificates of gRPC's callers. Every caller then needs one, and "
-            "no token.",
+            help="The CA for gRPC client certificates. Every caller then needs one, and no token.",
         ),
     ] = None,
     grpc_auth_loopback: Annotated[
         bool,
-        typer.Option("--grpc-auth-loopback", help="gRPC wants the token from this host too."),
+        typer.Option("--grpc-auth-loopback", help="Require the gRPC token from this host too."),
     ] = False,
     grpc_open: Annotated[
         bool,
         typer.Option(
-            "--grpc-open", help="gRPC wants no token: whoever reaches it can clear every namespace."
+            "--grpc-open", help="Require no token for gRPC: any caller can clear every namespace."
         ),
     ] = False,
     metrics_tenants: Annotated[
@@ -94,15 +93,15 @@ def master_command(
         list[str],
         typer.Option(
             metavar="URL",
-            help="An endpoint of the etcd in which several masters keep that, and elect their "
+            help="An etcd endpoint where several masters keep their state and elect their "
             "leader; it may be given several times.",
         ),
     ] = [],  # noqa: B006 - typer copies it
     etcd_prefix: Annotated[
-        str, typer.Option(metavar="KEY", help="Each cluster in one etcd needs its own.")
+        str, typer.Option(metavar="KEY", help="The key prefix in etcd, unique to each cluster.")
     ] = ETCD_PREFIX,
     etcd_ca: Annotated[
-        Path | None, typer.Option(metavar="PEM", help="Who has signed etcd's certificate.")
+        Path | None, typer.Option(metavar="PEM", help="The CA that signed etcd's certificate.")
     ] = None,
     etcd_cert: Annotated[
         Path | None, typer.Option(metavar="PEM", help="This master's certificate for etcd.")
@@ -125,9 +124,9 @@ def master_command(
         ),
     ] = None,
 ) -> None:
-    """Serve a cluster's node map and index. Clients use the cluster by its address:
-    kvstore.connect("127.0.0.1:7500", spec). Ends on Ctrl-C or SIGTERM. It holds no block: what
-    it forgets, the nodes report again.
+    """Serve a cluster's node map and block index until Ctrl-C or SIGTERM. Clients connect to the
+    cluster at the master's address: kvstore.connect("127.0.0.1:7500", spec). The master stores no
+    blocks, and rebuilds its index from the nodes' reports after a restart.
 
     \b
     Examples:
@@ -138,7 +137,8 @@ def master_command(
       kvstore master --etcd http://10.0.0.9:2379     on each of three hosts
     """
     with exits():
-        from kvstore.master.process import MasterOptions, run_master  # gRPC is for this alone
+        # The import is deferred so that other commands do not have to load gRPC.
+        from kvstore.master.process import MasterOptions, run_master
 
         options = MasterOptions(
             listen=tuple(listen),
@@ -166,7 +166,7 @@ def master_command(
 
 
 def _etcd_user(name: str | None, password_file: Path | None, has_etcd: bool) -> EtcdUser | None:
-    """Without flags it is the user that etcdctl would take."""
+    """Returns the etcd credentials from the flags, or else from etcdctl's environment variables."""
     from kvstore.master.etcd_client import EtcdUser
 
     if name is None and password_file is None:

@@ -1,4 +1,4 @@
-"""`kvstore ssd`: what stands in the folders of an SSD tier."""
+"""`kvstore ssd`: inspects the folders of an SSD tier."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from kvstore.journal import read_journal
 
 SPACES_SHOWN: Final = 20
 
-ssd_app = typer.Typer(help="Look into the SSD tier.", no_args_is_help=True, rich_markup_mode=None)
+ssd_app = typer.Typer(help="Inspect the SSD tier.", no_args_is_help=True, rich_markup_mode=None)
 
 
 @ssd_app.callback()
 def ssd() -> None:
-    """Look into the SSD tier."""
+    """Inspect the SSD tier."""
 
 
 @ssd_app.command()
 def inspect(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="One --ssd of a node.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A node's --ssd folder.")],
     as_json: Json = False,
 ) -> None:
-    """Show what a node's journal says is on one disk, also while the node runs. What came in the
-    last moments is not written yet.
+    """Show the contents of one disk according to its journal. This also works while the node runs,
+    but the newest blocks may not be in the journal yet.
     """
     with exits():
         if not (folder / "journal").is_dir():
@@ -57,16 +57,18 @@ def inspect(
 
 
 def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
-    """Blocks that a restart would find, if it accepts the journal."""
+    """Counts, per namespace, the blocks that a restarting node would restore from this journal,
+    assuming that the node accepts the journal.
+    """
     blocks: Counter[str] = Counter()
     payload: Counter[str] = Counter()
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}
     tables = {key: _core.read_region(value) for key, value in journal.items() if key[:1] == b"r"}
     for key, table in tables.items():
-        life, lines = table or (0, [])
+        generation, lines = table or (0, [])
         for position, _, _, namespace, version, length, _ in lines:
             removed = journal.get(b"x" + key[1:] + position.to_bytes(4, "big"), b"0")
-            if int(removed, 16) != life and version >= versions.get(namespace, 1):
+            if int(removed, 16) != generation and version >= versions.get(namespace, 1):
                 blocks[namespace.hex()] += 1
                 payload[namespace.hex()] += length
     return {
