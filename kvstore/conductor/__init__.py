@@ -1,11 +1,15 @@
-"""The conductor: where a request runs, and whether it is taken.
+"""The conductor is a cache-aware proxy that routes and admits requests to inference engines.
 
-The core is pure: values and `now` in, values out; no clock, socket or thread. `conductor` is the
-one scheduler, of the simulator and of the server. It asks `prefixes` (who holds what), `cost` (how
-long it takes), `router` (where to) and `admission` (whether at all). Of real engines, `queues`
-knows the work, `health` the state, and `learn` the times.
+The scheduling core uses no clock, socket or thread, and takes the time as an argument. Both the
+simulator and the server use the scheduler in `conductor`, which builds on:
 
-The server is the shell. `serve` answers clients by the table of `routes`. `prompts` reads a
-request, `planner` shows the scheduler the engines, `dispatch` carries out its decision, and `relay`
-moves the bytes. `fleet` watches the engines that `discovery` names, and `holders` asks `masters`.
+- `prefixes`: the routing memory, which records the blocks that each engine has cached.
+- `cost`: the predicted prefill, decode and transfer times.
+- `router` and `admission`: the choice of an engine, and the decision to reject a request.
+- `queues`, `health` and `learn`: the load, state and measured speed of real engines.
+
+The server does the I/O. `serve` classifies a request by the tables in `routes`, `prompts` parses
+it, `planner` builds the scheduler's input, `dispatch` carries out the decision, and `relay`
+forwards the bytes. `fleet` monitors the engines that `discovery` finds, and `holders` looks up
+prefixes in the store through `masters`.
 """

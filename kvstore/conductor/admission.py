@@ -1,8 +1,11 @@
-"""Whether a request is taken: not if a time predicted for it is longer than its objective.
+"""Admission control rejects a request whose predicted TTFT or TBT would miss its objective.
 
-none: all are taken. baseline: prefill's time on arrival; decode's only when the prompt is computed,
-and that work is lost if it is too long. early: both on arrival, decode's as it is now. predictive:
-both on arrival, decode's as it will be when this prompt is computed.
+The policies differ in when they check:
+
+- none admits every request.
+- baseline checks TTFT on arrival and TBT after the prefill, so a rejection can waste a prefill.
+- early checks both on arrival, using the current decode load.
+- predictive checks both on arrival, using the decode load forecast for the end of the prefill.
 """
 
 from __future__ import annotations
@@ -19,10 +22,10 @@ ADMISSIONS: Final = ("none", "baseline", "early", "predictive")
 
 @dataclass(frozen=True, slots=True)
 class Objectives:
-    """What users were promised, in seconds. Raises InvalidArgument."""
+    """Holds the latency objectives (SLOs) in seconds. Raises InvalidArgument for invalid times."""
 
-    ttft_s: float = 30.0  # to the first token
-    tbt_s: float = 0.1  # between tokens
+    ttft_s: float = 30.0  # TTFT is the time to the first token.
+    tbt_s: float = 0.1  # TBT is the time between tokens.
 
     def __post_init__(self) -> None:
         parse_seconds(self.ttft_s, "ttft_s")
@@ -30,22 +33,26 @@ class Objectives:
 
 
 class DecodeForecast:
-    """How many requests will decode at a later moment, if each decodes for `decode_s`."""
+    """Predicts how many requests will be decoding at a later time, if each takes `decode_s`."""
 
     def __init__(self, decode_s: float) -> None:
         self._decode_s = decode_s
-        self._starts: list[float] = []  # of all that decode or will, in order
+        # This sorted list has the decode start time of every admitted, unfinished request.
+        self._starts: list[float] = []
 
     def start(self, start_s: float) -> None:
-        """One that will begin, or began, then."""
+        """Adds a request that starts decoding at `start_s`, which may be in the future."""
         insort(self._starts, start_s)
 
     def finish(self, start_s: float) -> None:
-        """One that was told to begin then is over."""
+        """Removes a request that was added with `start(start_s)`."""
         del self._starts[bisect_left(self._starts, start_s)]
 
     def at(self, when_s: float, decode_s: float | None = None) -> int:
-        """Begun by then, and not for longer than `decode_s`, which may be known better by now."""
+        """Returns the number of requests that are expected to be decoding at `when_s`.
+
+        `decode_s` overrides the constructor's decode duration with a newer estimate.
+        """
         earliest = bisect_left(self._starts, when_s - (decode_s or self._decode_s))
         return bisect_right(self._starts, when_s) - earliest
 
@@ -53,7 +60,7 @@ class DecodeForecast:
 def refuse_on_arrival(
     admission: str, objectives: Objectives, *, ttft_s: float, tbt_now_s: float, tbt_then_s: float
 ) -> str | None:
-    """Why a request is not taken, by what is predicted for it; None: it is."""
+    """Returns the overloaded stage ("prefill" or "decode"), or None to admit the request."""
     if admission == "none":
         return None
     if ttft_s > objectives.ttft_s:
@@ -63,12 +70,15 @@ def refuse_on_arrival(
 
 
 def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float) -> str | None:
-    """The baseline's look at the decode instance; the others have looked on arrival."""
+    """Returns the reason to reject a request after its prefill, or None to let it decode.
+
+    Only the baseline policy checks TBT this late.
+    """
     return "decode, late" if admission == "baseline" and tbt_s > objectives.tbt_s else None
 
 
 def hopeless(objectives: Objectives, cost: CostModel, tokens: int, cached_tokens: int = 0) -> str:
-    """Why even an idle engine would miss an objective with such a prompt; empty if it would not."""
+    """Returns why this prompt would miss an objective even on an idle engine, or else ""."""
     first_s, next_s = cost.prefill(tokens, cached_tokens), cost.step(1, tokens)
     for what, expected_s, limit_s in (
         ("the first token is expected after", first_s, objectives.ttft_s),

@@ -1,4 +1,4 @@
-"""The JSON of requests and answers, in the dialects that engines speak. Pure values."""
+"""Parses and rewrites the JSON bodies of engine requests and responses, without any I/O."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from kvstore.conductor.dialects import chat_of_messages, chat_of_responses
 from kvstore.conductor.media import Piece, cut_at_media, pieces_of
 from kvstore.conductor.routes import MESSAGES, RESPONSES
 
-TOKENIZED: Final = (  # what an answer of /tokenize depends on
+TOKENIZED: Final = (  # These request fields affect the result of /tokenize.
     *("model", "prompt", "messages", "tools", "chat_template", "chat_template_kwargs"),
     *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
     *("mm_processor_kwargs", "response_format", "tool_choice"),
 )
 DIALECTS: Final = {MESSAGES: chat_of_messages, RESPONSES: chat_of_responses}
-TEMPLATED: Final = ("documents", "reasoning_effort")  # vLLM gives them to the chat template
+# vLLM passes these request fields on to the chat template.
+TEMPLATED: Final = ("documents", "reasoning_effort")
 _GENERATED: Final = re.compile(rb'"(?:completion|output)_tokens":\s*(\d{1,9})')
 _RESPONSE: Final = re.compile(rb'"id":\s*"([\w-]{1,200})"')
 _GREETING: Final = re.compile(rb"event: response\.(?:created|queued|in_progress)\n[^\n]*\n\n")
@@ -37,8 +38,11 @@ Body = dict[str, Any]
 
 
 def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
-    """The request to /tokenize for the prompt up to its first medium, and the pieces from there
-    on. Of several prompts it is for the first."""
+    """Returns the /tokenize request for a prompt, and the pieces that it does not cover.
+
+    The request ends before the prompt's first media item. For a batch of prompts, it covers only
+    the first prompt.
+    """
     if path in DIALECTS:
         body = DIALECTS[path](body)
     asked: Body = {name: body[name] for name in TOKENIZED if name in body}
@@ -60,14 +64,17 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
 
 
 def untokenized(asked: Body) -> list[Piece]:
-    """What stands for a request to /tokenize that no engine has answered."""
+    """Returns the text to estimate tokens from when no engine has answered a /tokenize request."""
     schemas = [json.dumps(asked[name]) for name in ("tools", "response_format") if asked.get(name)]
     return [*schemas, *pieces_of(asked.get("prompt") or asked.get("messages"))]
 
 
 def can_split(body: Body) -> bool:
-    """Whether one engine can compute the prompt for another: it is one prompt, nothing is asked
-    about its tokens, and nobody else directs its KV."""
+    """Returns whether a request's prefill and decode may run on different engines.
+
+    They may not for a batch of prompts, echo, prompt logprobs, beam search, a background or
+    continued response, or a request that sets its own `kv_transfer_params`.
+    """
     prompt = body.get("prompt")
     several = isinstance(prompt, list) and len(prompt) > 1 and isinstance(prompt[0], list | str)
     own = ("kv_transfer_params", "echo", "background", "previous_response_id", "use_beam_search")
@@ -75,8 +82,10 @@ def can_split(body: Body) -> bool:
 
 
 def kept_span(body: Body, tokens: int, tokens_max: int | None) -> slice:
-    """The part of a prompt of so many tokens that is left after truncation. `tokens_max` is its
-    model's, if that is known."""
+    """Returns the slice of a prompt's tokens that remains after the requested truncation.
+
+    `tokens` is the prompt's length, and `tokens_max` is the model's context length, if known.
+    """
     kept = -1 if body.get("truncation") == "auto" else body.get("truncate_prompt_tokens")
     if kept == -1 and tokens_max is not None:
         kept = tokens_max - (answer_tokens(body) or 0)
@@ -87,7 +96,7 @@ def kept_span(body: Body, tokens: int, tokens_max: int | None) -> slice:
 
 
 def answer_tokens(body: Body) -> int | None:
-    """The most that a request wants, if it says."""
+    """Returns the request's limit on output tokens, or None if it sets no limit."""
     given = (
         body.get(name) for name in ("max_completion_tokens", "max_tokens", "max_output_tokens")
     )
@@ -95,14 +104,20 @@ def answer_tokens(body: Body) -> int | None:
 
 
 def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
-    """Not if the length of the answer will be refused, which a prefill engine never sees."""
+    """Returns False if an engine would reject the request's output length.
+
+    A prefill engine is asked for only one token, so it would not detect this error.
+    """
     wanted = answer_tokens(body)
     return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
 
 
 def for_prefill(path: str, body: Body, node: str) -> bytes:
-    """The request for one token, by vLLM's convention. `node`: where its KV should go; it is
-    named even if empty, so that the connector answers also as one of several."""
+    """Returns the request for the prefill engine, which by vLLM's convention asks for one token.
+
+    `node` is the store node that should receive the KV. The field is sent even if it is empty, so
+    that the kvstore connector also responds when the engine has several connectors.
+    """
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
     asked |= {"max_output_tokens": 1, "store": False} if path == RESPONSES else {"max_tokens": 1}
@@ -111,7 +126,7 @@ def for_prefill(path: str, body: Body, node: str) -> bytes:
 
 
 def object_of(answer: bytes) -> Body:
-    """The JSON object that an engine has answered; empty if it is none."""
+    """Parses an engine's response body. Returns an empty dict if it is not a JSON object."""
     try:
         found = json.loads(answer)
     except ValueError:
@@ -120,11 +135,15 @@ def object_of(answer: bytes) -> Body:
 
 
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
-    """Why an engine that loads from these namespaces will get no KV by an announcement; empty if it
-    may. There are none if the engine has not said; the first is empty if it shares no blocks."""
+    """Returns why the decode engine cannot load the prefill engine's KV, or "" if it may.
+
+    `params` is the prefill response's `kv_transfer_params`. `readable` lists the namespaces that
+    the decode engine loads from. The list is empty if they are unknown, and its first item is empty
+    if the engine shares no blocks.
+    """
     if params is None:
         return "does it have the kvstore connector?"
-    if "remote_block_ids" in params:  # another connector hands it over, such as NIXL
+    if "remote_block_ids" in params:  # Another connector, such as NIXL, transfers the KV.
         return ""
     if trouble := params.get("kvstore_trouble"):
         return str(trouble)[:200]
@@ -140,10 +159,10 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 
 
 def for_decode(text: bytes, params: Body) -> bytes:
-    """The client's request, with what the prefill engine has announced.
+    """Returns the client's request with the prefill engine's `kv_transfer_params` added.
 
-    NIXL frees a prompt's pages after their first read, and each choice of a request reads them. So
-    a request for several choices gets only the store's handover.
+    NIXL frees a prompt's pages after their first read, but each choice of a request reads them. A
+    request for several choices therefore gets only kvstore's parameters.
     """
     body = json.loads(text)
     if "remote_block_ids" in params and body.get("n") not in (None, 1):
@@ -152,7 +171,7 @@ def for_decode(text: bytes, params: Body) -> bytes:
 
 
 def past_greeting(beginning: bytes) -> bytes:
-    """A stream of /v1/responses has events before its first token is computed; what follows."""
+    """Strips the status events that a /v1/responses stream sends before its first token."""
     at = 0
     while found := _GREETING.match(beginning, at):
         at = found.end()
@@ -160,8 +179,10 @@ def past_greeting(beginning: bytes) -> bytes:
 
 
 def only_greets(beginning: bytes) -> bool:
-    """Whether such a stream has no other whole event so far. The client of a background response
-    needs its id at once."""
+    """Returns whether a /v1/responses stream has so far sent only its opening status events.
+
+    Returns False for a background response, because its client needs the response id at once.
+    """
     if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
         return False
     rest = past_greeting(beginning)
@@ -169,7 +190,7 @@ def only_greets(beginning: bytes) -> bool:
 
 
 def first_error(beginning: bytes) -> tuple[int, Body] | None:
-    """Status and body, if a stream's first event is an error in place of a token."""
+    """Returns the error's status and body if a stream begins with an error event, or else None."""
     if found := _ERROR.match(past_greeting(beginning)):
         with suppress(ValueError, KeyError, TypeError, AttributeError):
             said = json.loads(found[1])
@@ -179,23 +200,23 @@ def first_error(beginning: bytes) -> tuple[int, Body] | None:
 
 
 def model_of(body: bytes) -> str:
-    """The one that JSON or a form names, as those with audio do; empty if none is named."""
+    """Returns the model named in a JSON body or a multipart form (audio uploads), or else ""."""
     if body.startswith(b"--"):
         found = _FORM_MODEL.search(body)
         return found[1].decode(errors="replace") if found else ""
     try:
         return str(json.loads(body)["model"] or "")
-    except (ValueError, KeyError, TypeError, RecursionError):  # the engine judges it
+    except (ValueError, KeyError, TypeError, RecursionError):  # The engine will report bad JSON.
         return ""
 
 
 def generated_tokens(end: bytes) -> int | None:
-    """By the usage at the end of an answer."""
+    """Returns the output token count from the `usage` at the end of a response, or None."""
     found = _GENERATED.findall(end)
     return int(found[-1]) if found else None
 
 
 def response_id(beginning: bytes) -> str | None:
-    """Of an answer of /v1/responses, streamed or not."""
+    """Returns the response id from the first bytes of a /v1/responses body or stream, or None."""
     found = _RESPONSE.search(beginning)
     return found[1].decode() if found else None

@@ -1,4 +1,4 @@
-"""Sends a call that changes an engine's state to all engines. Threads: the event loop's."""
+"""Sends a state-changing call, such as /sleep, to all engines. Runs on the event loop."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.relay import Relay, error_answer, shared_headers
 from kvstore.conductor.routes import CACHE_RESETS
 
-REASON_BYTES_MAX: Final = 1000  # of what one engine has said
+REASON_BYTES_MAX: Final = 1000  # Each engine's error message is cut to this length.
 
 
 async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.StreamResponse:
-    """Returns the first engine's answer if the call has succeeded on all, whatever their health.
-    Otherwise the answer has the status of the worst failure, and names the engines it missed."""
+    """Sends the request to every engine, whether or not it is healthy.
+
+    Returns the first engine's response if all succeed. Otherwise the response lists the engines
+    that failed, and has the highest of their HTTP statuses.
+    """
     body, engines = await request.read(), fleet.engines
     if not engines:
         return relay.give_up(request, FailedAttempts())
@@ -34,7 +37,8 @@ async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.Str
             return Page(error.answer.status, said if isinstance(said, bytes) else b"")
         if request.path in CACHE_RESETS and _succeeded(page):
             fleet.forget_cache(engine)
-        await fleet.scrape(engine, credentials_of(request))  # It may sleep now, or have an adapter.
+        # The call may have put the engine to sleep or loaded an adapter, so refresh its state.
+        await fleet.scrape(engine, credentials_of(request))
         return page
 
     pages = await asyncio.gather(*map(call, engines))
@@ -53,7 +57,7 @@ async def broadcast(fleet: Fleet, relay: Relay, request: web.Request) -> web.Str
 
 
 def _succeeded(page: Page) -> bool:
-    """vLLM has status 200 also for a reset that it could not make."""
+    """Checks the body as well as the status, because vLLM returns 200 for a failed cache reset."""
     return page.status < 400 and object_of(page.body).get("success") is not False
 
 

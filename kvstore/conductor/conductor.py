@@ -1,12 +1,17 @@
-"""The scheduler: where a request is computed, where it decodes, and whether it is taken.
+"""The scheduler picks each request's prefill and decode instances, or rejects the request.
 
-Life of a request: arrive() → refused, or it waits for its prefill → prefilled() → refused, or it
-decodes → finished(). Before that it may be given_up(). Instances report evicted().
+The caller reports the progress of a request:
 
-The simulator and the server both decide by this class. Simulated instances do as planned, so the
-plan is their state. Of real engines the server gives what it has observed, as an `Outlook`.
+1. `arrive` routes the request, and admits or rejects it.
+2. `prefilled` moves an admitted request on to decoding, or rejects it late.
+3. `finished` ends a request that was decoding.
 
-Threads: one at a time.
+A request that ends between steps 1 and 2 needs `given_up` instead. A rejected request needs no
+further call. `evicted` reports blocks that an instance has dropped.
+
+The simulator and the server share this scheduler. For simulated instances it relies on its own
+predictions of their queues. For real engines the server passes the observed state as an `Outlook`.
+The scheduler is not thread-safe.
 """
 
 from __future__ import annotations
@@ -29,26 +34,29 @@ from kvstore.conductor.prefixes import Prefixes
 from kvstore.conductor.router import ROUTERS, Candidate, Prompt, Route, expect, route
 from kvstore.errors import InvalidArgument
 
-CHUNK_TOKENS: Final = 8_192  # of a prompt that a group computes
-DECODE_S: Final = 100.0  # that prediction takes each request to decode for, unless it ends
-STORE: Final = -1  # as the source of a route: a node that is beside none of the candidates
+CHUNK_TOKENS: Final = 8_192  # A pipelined prefill splits its prompt into chunks of this size.
+DECODE_S: Final = 100.0  # The load forecast assumes this decode duration by default.
+# As `Route.source`, this value means a store node that is not local to any candidate engine.
+STORE: Final = -1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConductorOptions:
-    """Checked when made: raises InvalidArgument."""
+    """Configures the scheduler. The constructor raises InvalidArgument for invalid values."""
 
-    prefill_instances: int  # or groups of them
+    prefill_instances: int  # A pipeline group counts as one prefill instance.
     decode_instances: int
     router: str = "kvcache_centric"
     admission: str = "none"
     objectives: Objectives = field(default_factory=Objectives)
     cost: CostModel = A800_LLAMA_70B_SERVED
     block_tokens: int = 512
-    group_size: int = 1  # instances that share the layers of one prefill
-    seed: int = 0  # of the random router
-    local_tokens: int = 0  # a decode instance computes a prompt itself if fewer are not cached
-    remembered_blocks: int = 0  # the latest used, where nobody reports evictions; 0: all
+    group_size: int = 1  # A prefill is pipelined over this many instances.
+    seed: int = 0  # Only the random router uses the seed.
+    # A prompt with fewer uncached tokens than this is prefilled on its decode instance.
+    local_tokens: int = 0
+    # This LRU limit (0 for none) bounds the prefix index when engines do not report evictions.
+    remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
         if min(self.prefill_instances, self.decode_instances, self.group_size) < 1:
@@ -58,46 +66,61 @@ class ConductorOptions:
                 raise InvalidArgument(f"{name}={getattr(self, name)!r}; use {', '.join(known)}")
 
     def prefill_times(self, alone_s: float, tokens: int, cached_blocks: int) -> tuple[float, float]:
-        """`pipelined`, for a prompt that takes one instance so long."""
+        """Returns the latency of a pipelined prefill, and how long it occupies the first stage.
+
+        `alone_s` is the time that the same prefill would take on a single instance.
+        """
         computed = max(0, tokens - cached_blocks * self.block_tokens)
         return pipelined(alone_s, max(1, -(-computed // CHUNK_TOKENS)), self.group_size)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outlook:
-    """The instances that may serve one request, as they are now. The first of equals is chosen."""
+    """Describes the current load and cache state of the instances that may serve one request.
+
+    When instances tie, the scheduler picks the one that is listed first.
+    """
 
     prefill: Sequence[int]
-    decode: Sequence[int]  # if there is none, who computes the prompt also decodes
-    queues_s: Mapping[int, float]  # until each would begin with a prompt
+    decode: Sequence[int]  # Without decode instances, the prefill instance also decodes.
+    # `queues_s` maps each instance to the queueing delay of a new prompt.
+    queues_s: Mapping[int, float]
     cost: CostModel
-    others: Mapping[int, int] = field(default_factory=dict)  # requests of other clients there
-    held: Mapping[int, int] = field(default_factory=dict)  # leading blocks, where a master knows
-    stored: int = 0  # leading blocks on any node
-    handover_s: float = 0.0  # from the end of a prefill to the decode instance's first token
+    # `others` counts, for each instance, the running requests that bypassed the conductor.
+    others: Mapping[int, int] = field(default_factory=dict)
+    # `held` maps each instance to the prefix length, in blocks, that the master found on its node.
+    held: Mapping[int, int] = field(default_factory=dict)
+    stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
+    # The handover lasts from the end of the prefill to the decode instance's first token.
+    handover_s: float = 0.0
     decode_s: float = DECODE_S
-    judge_ttft: bool = True  # whether a request may be refused for that predicted time
+    judge_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
     judge_tbt: bool = True
-    compared: bool = False  # the decision says what each instance would do
+    compared: bool = False  # If True, the decision includes the prediction for every candidate.
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """On a request that arrived."""
+    """Records where the scheduler has routed a request, and whether it has admitted it."""
 
     route: Route
-    decode: int  # the instance that its KV is streamed to
-    refused: str | None  # why it is not taken
-    prefilled_s: float  # when its prompt should be computed
-    split: bool  # else one instance does both
+    decode: int  # This instance receives the request's KV and decodes it.
+    # `refused` is the reason for a rejection, or None if the request is admitted.
+    refused: str | None
+    prefilled_s: float  # The prefill is predicted to end at this time.
+    split: bool  # A split request runs its prefill and decode on different instances.
     ttft_s: float
     outlook: Outlook
-    routes: Sequence[Route]  # of all candidates, if they are compared
-    known_blocks: int  # leading ones that its instance was remembered to hold before
+    routes: Sequence[Route]  # Every candidate's route is listed if `Outlook.compared` is set.
+    # `known_blocks` is the prefix length that the chosen instance had cached before this request.
+    known_blocks: int
 
 
 class Conductor:
-    """One for all instances. A real engine has the same number for prefill and for decode."""
+    """Schedules requests across all instances.
+
+    Instances are identified by number. A real engine has the same number for prefill and decode.
+    """
 
     def __init__(self, options: ConductorOptions) -> None:
         self.options = options
@@ -105,13 +128,15 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        self._coming = [0] * options.decode_instances  # requests that prefill for it, or decode
+        # `_coming` counts the requests assigned to each decode instance, even during prefill.
+        self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
-        self._contexts = [0] * options.decode_instances  # tokens of those that decode
+        # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
+        self._contexts = [0] * options.decode_instances
         self._forecasts = [DecodeForecast(DECODE_S) for _ in range(options.decode_instances)]
 
     def make_room(self, instance: int) -> None:
-        """An engine with this number has come."""
+        """Grows the per-instance state to include a new engine with the number `instance`."""
         while len(self._coming) <= instance:
             self.prefixes.grow()
             for times_s in (self._busy_until_s, self._sending_until_s):
@@ -123,15 +148,19 @@ class Conductor:
     def arrive(
         self, now: float, tokens: int, keys: Sequence[Hashable], outlook: Outlook | None = None
     ) -> Decision:
-        """Decides on a request with this prompt. If it is taken, its instance will compute it, and
-        hold its blocks."""
+        """Routes a new request, and admits or rejects it.
+
+        `tokens` is the prompt's length, and `keys` identify its blocks. An admitted request adds to
+        the load at once, and its blocks are recorded as cached on the chosen instance.
+        """
         options, view = self.options, outlook or self._as_planned(now)
         remembered = self.prefixes.match(keys)
         near = self._near(tokens, remembered, view)
         split = bool(view.decode) and not near
         places = list(near or view.prefill)
         if outlook is not None and options.router in ("cache_aware", "kvcache_centric"):
-            places.sort(key=lambda i: -remembered[i])  # of engines that share a node, who had it
+            # Engines that share a node can tie, so prefer the one that served this prefix before.
+            places.sort(key=lambda i: -remembered[i])
         own = {i: max(remembered[i], view.held.get(i, 0)) for i in places}
         chosen, routes = self._route(now, Prompt(tokens, options.block_tokens), own, view)
         latency_s, busy_s = options.prefill_times(chosen.prefill_s, tokens, chosen.cached_blocks)
@@ -159,7 +188,7 @@ class Conductor:
         return Decision(chosen, decode, refused, prefilled_s, split, ttft_s, view, routes, known)
 
     def prefilled(self, decision: Decision, tokens: int) -> str | None:
-        """A prompt is computed. Why it must not decode after all, or None: it does now."""
+        """Records the end of a prefill. Returns a reason to reject, or None if decoding starts."""
         instance, view = decision.decode, decision.outlook
         requests = self._decoding[instance] + view.others.get(instance, 0) + 1
         after_s = view.cost.step(requests, self._contexts[instance] + tokens)
@@ -176,17 +205,17 @@ class Conductor:
         return refused
 
     def finished(self, decision: Decision, tokens: int) -> None:
-        """A request that decoded has all its tokens."""
+        """Removes a request that has stopped decoding from its instance's load."""
         self._decoding[decision.decode] -= 1
         self._contexts[decision.decode] -= tokens
         self.given_up(decision)
 
     def evicted(self, instance: int, keys: Sequence[Hashable]) -> None:
-        """A prefill instance has dropped these blocks."""
+        """Records that a prefill instance no longer caches these blocks."""
         self.prefixes.remove(instance, keys)
 
     def loads(self, now: float) -> tuple[float, float]:
-        """Of prefill and of decode: a predicted time over its objective."""
+        """Returns the prefill and decode loads, each as predicted latency divided by objective."""
         view, objectives = self._as_planned(now), self.options.objectives
         return (
             max(view.queues_s.values()) / objectives.ttft_s,
@@ -194,7 +223,7 @@ class Conductor:
         )
 
     def given_up(self, decision: Decision) -> None:
-        """A request that was taken ends before it decodes."""
+        """Removes an admitted request that ends before decoding from its instance's load."""
         self._coming[decision.decode] -= 1
         self._forecasts[decision.decode].finish(decision.prefilled_s)
 
@@ -207,7 +236,7 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Decode instances that have so little of a prompt to compute that no other should."""
+        """Returns the decode instances that have enough of the prompt cached to prefill locally."""
         if not self.options.local_tokens:
             return []
         size = self.options.block_tokens
@@ -217,7 +246,10 @@ class Conductor:
     def _route(
         self, now: float, prompt: Prompt, own: Mapping[int, int], view: Outlook
     ) -> tuple[Route, list[Route]]:
-        """Among the instances of `own`, which has their leading blocks."""
+        """Returns the chosen route and, if `view.compared` is set, every candidate's route.
+
+        `own` maps each candidate instance to the number of prefix blocks that it caches.
+        """
         router, places = self.options.router, list(own)
         candidates = [
             Candidate(view.queues_s[i], blocks, max(0.0, self._sending_until_s[i] - now))
@@ -225,7 +257,8 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            candidates.append(Candidate(math.inf, view.stored))  # it sends, and computes nothing
+            # The infinite queue makes the store a source of blocks that is never picked to prefill.
+            candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:
             source = None if found.source is None else places[found.source]
@@ -236,14 +269,17 @@ class Conductor:
         return named(chosen), [named(each) for each in routes[: len(own)]]
 
     def _send(self, now: float, chosen: Route, cost: CostModel) -> None:
-        """Takes the link of the instance that sends the missing blocks."""
+        """Reserves the source instance's network link for the blocks that the route copies."""
         if chosen.source is not None and chosen.source != STORE:
             sent_s = cost.transfer(chosen.copied_blocks * self.options.block_tokens)
             begin_s = max(now, self._sending_until_s[chosen.source])
             self._sending_until_s[chosen.source] = begin_s + sent_s
 
     def _pool_tbt(self, requests: int, pool: Sequence[int], view: Outlook) -> float:
-        """Of a request that joins so many, spread evenly, with contexts as they are."""
+        """Predicts the TBT of a new request that joins `requests` others on the decode pool.
+
+        The requests and the current context tokens are assumed to be spread evenly over the pool.
+        """
         requests += sum(view.others.get(i, 0) for i in pool)
         beside = -(-(requests + 1) // len(pool))
         return view.cost.step(beside, sum(self._contexts[i] for i in pool) / len(pool))

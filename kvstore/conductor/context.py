@@ -1,6 +1,6 @@
-"""What the conductor keeps of a request while it is served: its prompt, and its attempts.
+"""Holds the state of a request while the conductor serves it: its prompt and its attempts.
 
-A request may be what crashes engines, so it is given up once REACHED_MAX have failed with it.
+A request may itself crash engines, so retries stop once REACHED_MAX engines have failed on it.
 """
 
 from __future__ import annotations
@@ -22,57 +22,69 @@ REACHED_MAX: Final = 2
 
 
 class FailedAttempts:
-    """The engines that have not answered one request."""
+    """Records the engines that have failed to answer one request."""
 
     def __init__(self) -> None:
-        self.errors: dict[Engine, EngineFailed] = {}  # in the order of the attempts
+        self.errors: dict[Engine, EngineFailed] = {}  # The errors are in the order of the attempts.
 
     @property
     def reached(self) -> list[Engine]:
-        """Those that failed while they had the request."""
+        """Returns the engines that failed after they had received the request."""
         return [engine for engine, error in self.errors.items() if error.reached]
 
     @property
     def exhausted(self) -> bool:
-        """Whether no further engine may be tried."""
+        """Returns whether the request has used up its retries."""
         return len(self.reached) >= REACHED_MAX
 
     def add(self, engine: Engine, error: EngineFailed) -> None:
-        """An engine that has fallen asleep may be tried again, if all others sleep too."""
+        """Records a failure, which excludes the engine from this request's retries.
+
+        An engine that only fell asleep stays eligible, in case all other engines are asleep too.
+        """
         if error.kind is not Failure.RECALLED:
             self.errors[engine] = error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParsedPrompt:
-    """What the scheduler must know of a request's body."""
+    """Holds the facts about a request's prompt that the scheduler needs."""
 
-    base_model: str  # whose times apply; empty if no engine lists the model
-    tokens: npt.NDArray[np.uint32]  # an engine's, as far as one has tokenised; then estimates
-    media_tokens: int  # of these, the estimate for pictures, sounds and files
-    keys: Sequence[bytes]  # of its blocks in the routing memory
+    # The base model selects the cost model, and is empty if no engine lists the requested model.
+    base_model: str
+    # Exact token ids come first, followed by placeholders for any part that no engine tokenised.
+    tokens: npt.NDArray[np.uint32]
+    media_tokens: int  # This many of the tokens are placeholders for images, audio and other media.
+    # These keys identify the prompt's blocks in the scheduler's prefix index.
+    keys: Sequence[bytes]
     held: Held
     streamed: bool
-    splittable: bool  # One engine can compute it for another.
+    splittable: bool  # A splittable request may run its prefill and decode on different engines.
     answer_tokens_max: int | None
 
 
 @dataclass(slots=True, kw_only=True)
 class RequestContext:
-    """One request on a scheduled route."""
+    """Holds the state of one generation request across all attempts to serve it."""
 
     request: web.Request
     body: bytes
     prompt: ParsedPrompt
     failures: FailedAttempts
-    engines: Sequence[Engine]  # that have its model, or the response that it continues
-    find_engines: Callable[[], Awaitable[Sequence[Engine]]]  # gives these again for a failover
-    recall_for: str | None  # its model; None if it continues a response, which one engine holds
+    # These engines serve the request's model, or hold the response that the request continues.
+    engines: Sequence[Engine]
+    # This callback returns an up-to-date `engines` list before a failover.
+    find_engines: Callable[[], Awaitable[Sequence[Engine]]]
+    # A request at a sleeping engine may move to another engine with this model; None forbids that.
+    recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0
-    prefill_engine: Engine | None = None  # that was asked for the prompt alone, and has answered
-    prefill_refusal: int = 0  # the status of its answer, if that was an error
+    prefill_engine: Engine | None = None  # This engine has answered the prefill-only request.
+    # `prefill_refusal` is the prefill engine's HTTP error status, or 0 for no error.
+    prefill_refusal: int = 0
     prefill_usage: Body | None = None
-    prefill_tokens: int = 0  # that it has computed
-    transfer_params: Body | None = None  # its `kv_transfer_params`, for the decode engine
-    answered: bool = False  # The client has the first bytes of an answer.
+    prefill_tokens: int = 0  # The prefill engine has computed this many uncached tokens.
+    # The prefill engine's `kv_transfer_params` are passed on to the decode engine.
+    transfer_params: Body | None = None
+    # `answered` becomes True when the first response bytes go to the client.
+    answered: bool = False

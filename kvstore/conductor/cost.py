@@ -1,4 +1,4 @@
-"""How long things take on an instance: prefill, a decode step, moving KV. Seconds and tokens."""
+"""Cost models predict the seconds that a prefill, a decode step or a KV transfer takes."""
 
 from __future__ import annotations
 
@@ -13,26 +13,29 @@ from kvstore.config import show
 from kvstore.errors import InvalidArgument
 from kvstore.text import read_text
 
-SPEEDS: Final = ("link_bytes_per_s", "load_bytes_per_s")  # infinite: it takes no time
+# These bandwidth fields may be infinite, which makes the transfer take no time.
+SPEEDS: Final = ("link_bytes_per_s", "load_bytes_per_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CostModel:
-    """One kind of instance with one model. Its formulas are polynomials in lengths. Raises
-    InvalidArgument."""
+    """Predicts the latencies of one model on one kind of instance, as polynomials in token counts.
+
+    The constructor raises InvalidArgument for an invalid field.
+    """
 
     name: str
-    source: str  # what the figures were fitted on
-    accelerators: int  # of one instance
-    prefill_s: float  # of any prompt, however short
-    prefill_token_s: float  # per token that is computed
-    prefill_pair_s: float  # per pair of a computed token with one before it, attention's part
-    token_bytes: int  # of KV
-    link_bytes_per_s: float  # of an instance's network, each way
-    load_bytes_per_s: float  # from its DRAM to its accelerators
-    step_s: float  # of decoding, however small the batch
-    step_request_s: float  # per request in the batch
-    step_token_s: float  # per token of their contexts
+    source: str  # The source names the measurements that the coefficients were fitted to.
+    accelerators: int  # One instance has this many GPUs.
+    prefill_s: float  # Every prefill has this fixed overhead.
+    prefill_token_s: float  # Each uncached token adds this much prefill time.
+    prefill_pair_s: float  # Attention adds this time, multiplied by tokens**2 - cached_tokens**2.
+    token_bytes: int  # The KV of one token has this size.
+    link_bytes_per_s: float  # An instance's network has this bandwidth in each direction.
+    load_bytes_per_s: float  # An instance loads KV from DRAM into its GPUs at this rate.
+    step_s: float  # Every decode step has this fixed overhead.
+    step_request_s: float  # Each request in the batch adds this much to a decode step.
+    step_token_s: float  # Each context token in the batch adds this much to a decode step.
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -47,7 +50,7 @@ class CostModel:
                 raise InvalidArgument(f"{each.name}={show(value)} in a cost model")
 
     def prefill(self, tokens: int, cached_tokens: int) -> float:
-        """Seconds to compute a prompt whose first tokens are cached in the instance's DRAM."""
+        """Returns the seconds to prefill a prompt whose first `cached_tokens` are in local DRAM."""
         computed = tokens - cached_tokens
         pairs = tokens * tokens - cached_tokens * cached_tokens
         load_s = cached_tokens * self.token_bytes / self.load_bytes_per_s
@@ -56,28 +59,30 @@ class CostModel:
         )
 
     def saved(self, tokens: int, cached_tokens: int) -> float:
-        """Seconds of accelerators, of all together, that a cached beginning spares a prompt."""
+        """Returns the GPU-seconds that a cached prefix saves, summed over the instance's GPUs."""
         alone_s = self.prefill(tokens, 0) - self.prefill(tokens, cached_tokens)
         return self.accelerators * max(0.0, alone_s)
 
     def transfer(self, tokens: int) -> float:
-        """Seconds to bring the KV of so many tokens from another instance, over a free link."""
+        """Returns the seconds to copy the KV of `tokens` between instances over an idle link."""
         return tokens * self.token_bytes / self.link_bytes_per_s
 
     def step(self, requests: float, context_tokens: float) -> float:
-        """Seconds from one token to the next of all requests in a batch."""
+        """Returns the seconds of one decode step. `context_tokens` is the total of the batch."""
         return self.step_s + self.step_request_s * requests + self.step_token_s * context_tokens
 
 
 def pipelined(alone_s: float, chunks: int, stages: int) -> tuple[float, float]:
-    """A prefill by a group of instances, each with its share of the layers, chunk after chunk: how
-    long it takes, and how long the group's first stage is busy with it."""
+    """Returns the latency of a chunked, pipeline-parallel prefill, and its first stage's busy time.
+
+    `alone_s` is the time that the same prefill would take on a single instance.
+    """
     share_s = alone_s / stages
     return share_s * (chunks + stages - 1) / chunks, share_s
 
 
-# Prefill: five uncached lengths, 8k to 128k, of the FAST paper's Figure 14; error under .5%.
-# Decode: the arXiv report's Figure 2, and the same Figure 14.
+# Prefill times fit five lengths (8k to 128k) in Figure 14 of Mooncake's FAST paper within 0.5%.
+# Decode times come from Figure 2 of Mooncake's arXiv report and Figure 14 of its FAST paper.
 A800_LLAMA_70B: Final = CostModel(
     name="a800-llama-70b",
     source="Mooncake, FAST 2025, Figure 14 (uncached); arXiv:2407.00079, Figure 2",
@@ -92,7 +97,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# The same machine under a whole serving system: each request costs a step much more there.
+# In a complete serving system, each request adds much more to a decode step than in A800_LLAMA_70B.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",
@@ -105,7 +110,10 @@ PRESETS: Final = {model.name: model for model in (A800_LLAMA_70B, A800_LLAMA_70B
 
 
 def preset(name: str) -> CostModel:
-    """By its name, or the file that `kvstore conductor fit` wrote. Raises InvalidArgument."""
+    """Returns a built-in cost model by name, or loads a file from `kvstore conductor fit`.
+
+    Raises InvalidArgument for an unknown name or an invalid file.
+    """
     if name in PRESETS:
         return PRESETS[name]
     if not name.endswith(".json") and not os.path.isfile(name):

@@ -1,8 +1,8 @@
-"""Requests to /v1/messages and /v1/responses as the chats that vLLM makes of them. Pure values.
+"""Converts /v1/messages and /v1/responses requests to chat requests, following vLLM's rules.
 
-Only what reaches the chat template is converted. Media stay as they came, for media.py to find.
-What has no counterpart in a chat stands as text, so that it still counts. A request may be
-malformed, which is for the engine to judge.
+Only fields that reach the chat template are converted. Media parts are left unchanged for media.py.
+Content without a chat equivalent becomes text, so that it still counts toward the prompt's length.
+Malformed requests are tolerated, because the engine validates them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from typing import Any, Final
 from kvstore.conductor.media import Medium, pieces_of, text_of
 
 Body = dict[str, Any]
-_BILLING: Final = "x-anthropic-billing-header"  # It differs in each request, and vLLM drops it.
+# vLLM drops system text that starts with this marker, because it differs in every request.
+_BILLING: Final = "x-anthropic-billing-header"
 _OF_FUNCTION: Final = ("name", "description", "parameters", "strict", "defer_loading")
 
 
@@ -23,7 +24,7 @@ def _object(value: Any) -> Body:
 
 
 def _objects(value: Any) -> list[Body]:
-    """The items of a list. A string stands for one part of text."""
+    """Normalises `value` to a list of dicts, wrapping any other item as a text part."""
     items = value if isinstance(value, list) else [] if value is None else [value]
     return [each if isinstance(each, dict) else {"type": "text", "text": each} for each in items]
 
@@ -37,7 +38,10 @@ def _text(content: Any) -> str:
 
 
 def _content(content: Any) -> Any:
-    """One text is a string, and several stay parts, since templates join them in their own ways."""
+    """Returns chat message content: a string for one text part, or a list for several.
+
+    Several parts are not joined here, because each chat template joins them differently.
+    """
     if _has_medium(content):
         return content
     texts = [_text(part) for part in _objects(content)]
@@ -58,11 +62,8 @@ def _chat(body: Body, messages: list[Body], **more: Any) -> Body:
     return {"model": body.get("model"), "messages": messages, **given}
 
 
-# ---- /v1/messages --------------------------------------------------------------------------------
-
-
 def chat_of_messages(body: Body) -> Body:
-    """The request to /v1/chat/completions that has the same prompt."""
+    """Converts a /v1/messages request to the /v1/chat/completions request with the same prompt."""
     turns = [{"role": "system", "content": body.get("system")}, *_objects(body.get("messages"))]
     output, thinking = _object(body.get("output_config")), _object(body.get("thinking"))
     schema = _object(output.get("format")).get("schema")
@@ -79,7 +80,7 @@ def chat_of_messages(body: Body) -> Body:
 
 
 def _messages_of_turn(turn: Body) -> Iterator[Body]:
-    """The results of tools become messages of their own, before the rest of their turn."""
+    """Yields the chat messages of one turn. Each tool result comes first, as a separate message."""
     role, blocks = turn.get("role", "user"), _objects(turn.get("content"))
     if role == "system":
         if text := "".join(each for each in map(_text, blocks) if not each.startswith(_BILLING)):
@@ -106,12 +107,12 @@ def _messages_of_turn(turn: Body) -> Iterator[Body]:
         yield {"role": role, **message}
 
 
-# ---- /v1/responses -------------------------------------------------------------------------------
-
-
 def chat_of_responses(body: Body) -> Body:
-    """The same for that dialect, whose `text.format` reaches no template. The items of one answer
-    (its reasoning, its text and its calls) join into one message."""
+    """Converts a /v1/responses request to the /v1/chat/completions request with the same prompt.
+
+    The reasoning, text and tool calls of one assistant turn are merged into one message.
+    `text.format` is dropped, because it does not reach the chat template.
+    """
     system = body.get("instructions")
     messages: list[Body] = [{"role": "system", "content": _content(system)}] if system else []
     for message in map(_message_of_item, _objects(body.get("input"))):
@@ -132,7 +133,7 @@ def _qualified(namespace: Any, name: Any) -> Any:
 
 
 def _functions(tools: Any, namespace: Any = None) -> Iterator[Body]:
-    """Tools that the server runs itself reach no template."""
+    """Yields the client-side tools in chat format. Server-side tools never reach the template."""
     for tool in _objects(tools):
         kind, name = tool.get("type"), _qualified(namespace, tool.get("name"))
         if kind == "namespace":
@@ -156,7 +157,7 @@ def _message_of_item(item: Body) -> Body:
         return {"role": "assistant", "reasoning": _text(thoughts[:1])}
     if "role" not in item:
         return {"role": "user", "content": _content(item)}
-    parts = _objects(item.get("content"))  # Of an answer, vLLM keeps the first.
+    parts = _objects(item.get("content"))  # vLLM keeps only the first part of an assistant message.
     return {
         "role": item["role"],
         "content": _content(parts[: 1 if item["role"] == "assistant" else None]),

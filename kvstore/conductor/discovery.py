@@ -1,7 +1,8 @@
-"""Which engines there are now: those of the command line and of a file, with DNS names resolved.
+"""Builds the current list of engines from the command line, the engines file and DNS.
 
-A line of the file is `URL`, `prefill URL` or `decode URL`; `#` begins a comment. In
-`dns+http://NAME:PORT` each address of NAME is an engine, as with a headless service of Kubernetes.
+A line of the file is `URL`, `prefill URL` or `decode URL`, and `#` begins a comment. With
+`dns+http://NAME:PORT`, each address of NAME is an engine, which suits a headless Kubernetes
+service.
 """
 
 from __future__ import annotations
@@ -18,17 +19,21 @@ from kvstore.text import read_text
 
 
 class Discovery:
-    """A file or a name that cannot be read keeps the engines that it had, and the log says so once.
-    Raises InvalidArgument if the file is of no use at the start."""
+    """Rereads the engines file and resolves DNS names on each call of `engines`.
+
+    If the file or a DNS lookup fails, its last result is kept and one warning is logged. The
+    constructor raises InvalidArgument if the file is unusable at startup.
+    """
 
     def __init__(self, options: ServeOptions, log: Log) -> None:
         self._options, self._log = options, log
         self._named = self._read()
         self._resolved: dict[str, list[str]] = {}
-        self._troubles: dict[str, str] = {}  # by their source
+        # The last error of each source (the file or a DNS name) is kept to avoid repeated warnings.
+        self._troubles: dict[str, str] = {}
 
     async def engines(self) -> dict[str, str]:
-        """Their roles by their URLs."""
+        """Returns a map from each current engine's URL to its role."""
         if self._options.engines_file is not None:
             try:
                 self._named = await asyncio.to_thread(self._read)
@@ -53,11 +58,11 @@ class Discovery:
             found = await asyncio.get_running_loop().getaddrinfo(
                 parts.hostname, None, type=socket.SOCK_STREAM
             )
-        except OSError as error:  # not only gaierror: descriptors may have run out
+        except OSError as error:  # A lookup can also fail for lack of file descriptors.
             self._tell(name, f"{parts.hostname}: {error.strerror}")
             return self._resolved.get(name, [])
         self._tell(name, "")
-        # A host with addresses of both kinds is one engine.
+        # IPv4 addresses take precedence, so that a dual-stack host does not count as two engines.
         four = [str(each[4][0]) for each in found if each[0] == socket.AF_INET]
         hosts = sorted(set(four or (f"[{each[4][0]}]" for each in found)))
         port = f":{parts.port}" if parts.port else ""

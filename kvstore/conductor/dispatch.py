@@ -1,13 +1,14 @@
-"""Takes a prompt to its engines, as the scheduler decides.
+"""Sends a generation request to the engines that the scheduler picks. Runs on the event loop.
 
-    Conductor.arrive → 429
-                     → one engine computes and decodes ───────────────────────────→ the stream
-                     → a prefill engine computes, and saves to the decode engine's node;
-                       the decode engine is given what it has announced ──────────→ the stream
+A rejected request gets status 429, and a colocated one runs on a single engine. A disaggregated
+request takes these steps:
 
-When an engine fails, the scheduler decides again without it. A prompt that is computed is not
-computed again, and where one pool has no engine left the other does both.
-Threads: the event loop's.
+1. The prefill engine is asked for one token, and saves the KV to the decode engine's node.
+2. The prefill engine's response describes the saved KV in `kv_transfer_params`.
+3. The decode engine gets the client's request with these parameters, loads the KV and responds.
+
+When an engine fails, the request is scheduled again without that engine, and a completed prefill is
+reused. If one pool has no engine left, the other pool runs both prefill and decode.
 """
 
 from __future__ import annotations
@@ -36,12 +37,15 @@ from kvstore.conductor.relay import Relay, error_answer
 from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_choice, usage_of
 from kvstore.daemon.log import Log
 
-WARN_S: Final = 600.0  # between two warnings about one prefill engine
-TAIL_BYTES: Final = 4096  # An answer's usage is within so many of its last bytes.
+WARN_S: Final = 600.0  # At most one warning per prefill engine is logged in this interval.
+TAIL_BYTES: Final = 4096  # This many bytes at the end of a response are searched for its `usage`.
 
 
 class Dispatcher:
-    """`holders` is set once there is a master to ask."""
+    """Schedules requests and runs them on engines, with failover.
+
+    The proxy sets `holders` at startup if a master is configured.
+    """
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class Dispatcher:
             log.write("warning", f"each request will be refused: {why}", {})
 
     async def serve(self, context: RequestContext) -> web.StreamResponse:
-        """Returns the client's answer."""
+        """Tries engines until one answers or the retries run out. Returns the client's response."""
         prompt = context.prompt
         try:
             while not context.failures.exhausted:
@@ -78,7 +82,7 @@ class Dispatcher:
                 prefill, decode = engines[decision.route.instance], engines[decision.decode]
                 if (answer := await self._attempt(context, decision, prefill, decode)) is not None:
                     return answer
-                context.engines = await context.find_engines()  # New ones may have come.
+                context.engines = await context.find_engines()  # The engine list may have changed.
             return self._relay.give_up(context.request, context.failures)
         finally:
             if not context.answered:
@@ -92,23 +96,22 @@ class Dispatcher:
         return error_answer(429, f"overloaded ({why})", {"Retry-After": str(max(1, round(wait_s)))})
 
     def _cached(self, context: RequestContext, decision: Decision) -> int:
-        """The tokens that the chosen engine is expected to have cached."""
+        """Returns how many prompt tokens the chosen engine is expected to have cached."""
         blocks = decision.route.cached_blocks
         return min(len(context.prompt.tokens), blocks * self._options.block_tokens)
-
-    # ---- one attempt
 
     async def _attempt(
         self, context: RequestContext, decision: Decision, prefill: Engine, decode: Engine
     ) -> web.StreamResponse | None:
-        """Returns None if an engine has failed or gone."""
+        """Runs the request on the chosen engines. Returns None if one fails or is removed."""
         tokens, began_s, engine = len(context.prompt.tokens), self._clock(), prefill
         decodes = refused = False
         try:
             self._replicate(context, decision, prefill)
             if decision.split:
                 await self._prefill(context, decision, prefill, decode)
-                if not (decode.listed and self._fleet.computes(decode)):  # It has gone meanwhile.
+                # The decode engine may have failed or been removed during the prefill.
+                if not (decode.listed and self._fleet.computes(decode)):
                     return None
             if why := self._conductor.prefilled(decision, tokens):
                 refused = True
@@ -125,7 +128,7 @@ class Dispatcher:
                 self._conductor.given_up(decision)
 
     def _replicate(self, context: RequestContext, decision: Decision, engine: Engine) -> None:
-        """Algorithm 1 wants the prefix at this engine, so the master has it copied to its node."""
+        """Asks the master to copy the prefix to the engine's node, if the route needs a copy."""
         held = context.prompt.held
         if decision.route.source is None or self.holders is None or engine.identity is None:
             return
@@ -136,8 +139,11 @@ class Dispatcher:
     async def _prefill(
         self, context: RequestContext, decision: Decision, engine: Engine, decode: Engine
     ) -> None:
-        """If the engine turns the request down, the decode engine gets it as it came, and says
-        itself what is wrong with it."""
+        """Runs the prefill of a disaggregated request, and stores the result in `context`.
+
+        If the prefill engine rejects the request as invalid, the decode engine later gets the
+        original request, so that the client sees an error about what it actually sent.
+        """
         node, path = "", context.request.path
         if decode.identity is not None:
             node = self.holders.node_of(decode.identity) if self.holders else decode.identity.node
@@ -170,7 +176,10 @@ class Dispatcher:
             self._warn(engine, f"a prefill engine hands no KV over, and is seldom asked: {why}")
 
     def _warn(self, engine: Engine, message: str) -> None:
-        """Without this it would only look as if the decode engines were slow."""
+        """Logs a rate-limited warning about a prefill engine.
+
+        Without the warning, a failing KV handover would only show up as slow decode engines.
+        """
         if self._clock() - engine.warned_s >= WARN_S:
             engine.warned_s = self._clock()
             self._log.write("warning", message, {"engine": engine.url})
@@ -205,8 +214,6 @@ class Dispatcher:
             flight.generated = bodies.generated_tokens(tail)
             return answer
 
-    # ---- what an attempt shows of its engine
-
     def _observe(
         self,
         context: RequestContext,
@@ -216,7 +223,7 @@ class Dispatcher:
         piece: bytes,
         began_s: float,
     ) -> None:
-        """Takes note of a piece of the answer."""
+        """Updates the engine's queue, its health and the metrics for one chunk of a response."""
         if not context.answered:
             context.answered = True
             context.on_first_bytes(engine, piece)
@@ -225,7 +232,8 @@ class Dispatcher:
                 self._warn(context.prefill_engine, f"{said} that a decode engine takes")
         if flight.first_s is not None:
             engine.queue.streamed(self._clock(), flight, piece.count(b"\n\n"))
-        elif bodies.past_greeting(piece):  # A background response greets before its first token.
+        # A background response sends status events early, which must not count as its first token.
+        elif bodies.past_greeting(piece):
             self._first_token(context, engine, flight)
             self._figures.tokens["prompt"] += flight.tokens
             self._figures.tokens["cached"] += self._cached(context, decision)
@@ -241,7 +249,7 @@ class Dispatcher:
     def _in_flight(
         self, context: RequestContext, decision: Decision, engine: Engine, *, timed: bool
     ) -> Iterator[Flight]:
-        """Keeps the request in the engine's queue."""
+        """Tracks the request in the engine's queue for the duration of the `with` block."""
         now, prompt, handed = self._clock(), context.prompt, context.transfer_params is not None
         flight = Flight(
             learner=self._planner.learners[prompt.base_model],
@@ -258,7 +266,7 @@ class Dispatcher:
         engine.queue.add(flight)
         try:
             yield flight
-        except asyncio.CancelledError:  # The client has left.
+        except asyncio.CancelledError:  # The client has disconnected.
             in_vain = self._waited_in_vain(context, decision, engine, flight)
             if in_vain and engine.health.count_abandoned():
                 self._fleet.observe(engine, Event.NO_TOKENS)
@@ -266,14 +274,17 @@ class Dispatcher:
         finally:
             engine.queue.ended(self._clock(), flight)
             if flight.first_s is None and engine.number == decision.route.instance:
-                # The scheduler has counted on this engine to compute the prompt.
+                # The scheduler recorded the prompt as cached, but the engine never finished it.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
     def _waited_in_vain(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
-        """Whether a client that leaves now speaks against the engine. An answer that is not
-        streamed is due only with its last token, and media may be slow to fetch."""
+        """Returns whether a client's disconnect is evidence that the engine has stalled.
+
+        The response must be overdue, and a non-streamed one is due only with its last token.
+        Requests with media never count, because media may be slow to fetch.
+        """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:
             if engine.generating_s > flight.sent_s:
@@ -281,8 +292,6 @@ class Dispatcher:
             wanted = context.prompt.answer_tokens_max
             due_s += view.decode_s if wanted is None else wanted * view.cost.step(1, flight.tokens)
         return flight.first_s is None and not flight.has_media and self._clock() >= due_s
-
-    # ---- explaining
 
     def _headers(self, context: RequestContext, decision: Decision, engine: Engine) -> Headers:
         if self._options.explain is None:

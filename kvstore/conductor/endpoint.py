@@ -1,9 +1,8 @@
-"""One engine as HTTP shows it: requests go there, and answers come.
+"""Implements the HTTP client for one engine. Runs on the event loop.
 
-    begin() → the first bytes of an answer → more(), until there is none; or EngineFailed
-
-An engine that gives no sign of life hangs. probe() finds that out, and fails its requests.
-Threads: the event loop's.
+`begin` sends a request and returns the first response bytes, and `more` returns the following
+chunks. Both raise EngineFailed. Generation has no timeout, so `probe` detects a hung engine and
+fails its open requests.
 """
 
 from __future__ import annotations
@@ -32,13 +31,16 @@ from aiohttp import (
 
 from kvstore.conductor.bodies import first_error, only_greets
 
-ROUTES_KNOWN_S: Final = 60.0  # An engine may restart with other routes.
-TOKENIZE_S: Final = 1.0  # for a prompt, and once more for each MiB of it
-PAGE_S: Final = 2.0  # for a list of models, or metrics
-SILENCE_S: Final = 5.0  # who gives no sign of life for so long hangs
-COMPUTED_HEALTH_S: Final = 30.0  # SGLang says by itself after 20 s that its check has failed
-LOOP: Final = 508  # the status for a request that has come back to its conductor
-NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies are passed unpacked
+# Support for /render is rechecked at this interval, as an engine may restart with other flags.
+ROUTES_KNOWN_S: Final = 60.0
+TOKENIZE_S: Final = 1.0  # Tokenising times out after this long, plus the same again per MiB.
+PAGE_S: Final = 2.0  # `PAGE_S` is the timeout for small GET requests, such as /metrics.
+SILENCE_S: Final = 5.0  # An engine that sends nothing for this long during a probe is hung.
+# This timeout exceeds the 20 s after which SGLang fails its own health check.
+COMPUTED_HEALTH_S: Final = 30.0
+LOOP: Final = 508  # The conductor returns this HTTP status when it receives its own request.
+# These headers are not forwarded, as they are hop-by-hop or become wrong after decompression.
+NOT_PASSED_ON: Final = frozenset(
     {
         *("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer"),
         *("proxy-connection", "transfer-encoding", "upgrade", "host", "expect"),
@@ -47,17 +49,19 @@ NOT_PASSED_ON: Final = frozenset(  # they are about one connection, and bodies a
 )
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
-NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)  # only connecting has a timeout
-# The conductor itself lacks descriptors, memory or ports.
+# ServerTimeoutError means that connecting failed, because the session sets no read timeout.
+NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
+# These errors mean that the conductor itself is out of file descriptors, memory or ports.
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 BUSY_STATUSES: Final = (429, 503, 529)
-WAIT_STEPS: Final = 10  # see `finishes_within`
-GREETING_BYTES_MAX: Final = 4 << 20  # held back; it repeats a request's instructions and tools
+WAIT_STEPS: Final = 10  # `finishes_within` divides its timeout into this many waits.
+# The status events that open a /v1/responses stream can be large, as they echo the request's tools.
+GREETING_BYTES_MAX: Final = 4 << 20
 Headers = Sequence[tuple[str, str]]
 
 
 class Page(NamedTuple):
-    """A whole answer, with the headers that a client would get. Status 0: none has come."""
+    """Holds a complete HTTP response with its end-to-end headers. Status 0 means no response."""
 
     status: int
     body: bytes = b""
@@ -65,25 +69,25 @@ class Page(NamedTuple):
 
 
 class Original(NamedTuple):
-    """A client's request, which an engine may be able to render into its tokens."""
+    """Holds a client's unconverted request, for engines that can tokenise it through /render."""
 
     path: str
     body: bytes
 
 
 class Failure(Enum):
-    """Why an engine gives no answer."""
+    """Classifies why a request to an engine has failed."""
 
-    UNREACHABLE = auto()  # The request never got there.
-    DISCONNECTED = auto()  # It had the request, and closed the connection or hangs.
-    ERROR = auto()  # It has answered with an error of its own.
-    BUSY = auto()  # It has answered that it has no room.
-    RECALLED = auto()  # It sleeps, so the conductor has taken the request back.
-    SHORTAGE = auto()  # The conductor could not open a connection.
+    UNREACHABLE = auto()  # The request never reached the engine.
+    DISCONNECTED = auto()  # The engine received the request, then hung or closed the connection.
+    ERROR = auto()  # The engine returned a server error.
+    BUSY = auto()  # The engine reported that it is overloaded.
+    RECALLED = auto()  # The conductor withdrew the request because the engine is asleep.
+    SHORTAGE = auto()  # The conductor lacked the resources to open a connection.
 
 
 class EngineFailed(Exception):
-    """No answer comes, or no more of it. `answer` is what the engine said itself."""
+    """Signals a missing or broken response. `answer` is the engine's own error response, if any."""
 
     def __init__(self, kind: Failure, reason: str, answer: web.Response | None = None) -> None:
         super().__init__(reason)
@@ -91,35 +95,39 @@ class EngineFailed(Exception):
 
     @property
     def reached(self) -> bool:
-        """Whether the engine worked on the request, which so may be the reason."""
+        """Returns whether the engine worked on the request, so the request may be at fault."""
         return self.kind in (Failure.DISCONNECTED, Failure.ERROR)
 
 
 class Endpoint:
-    """`url` has no path."""
+    """Sends requests to the engine at the base URL `url`, and tracks the open ones."""
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        # Requests that wait for a first byte, each with the future that can end it with a failure.
+        # Each request that awaits its first byte has a future here; resolving it fails the request.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
-        # Those of them that another engine may take over, each with its number and its model.
+        # `_recallable` maps each request that may fail over to its sequence number and model.
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
-        self._signs = 0  # of life
+        # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
+        self._signs = 0
         self._renders, self._renders_known_until_s = False, 0.0
-        self.sent = 0  # requests so far, which numbers them
-        self.computes_health = False  # Its health check waits for the GPU's next token.
+        self.sent = 0  # The count of sent requests is also the next request's sequence number.
+        # SGLang's health check generates a token, so it has to wait for the GPU.
+        self.computes_health = False
 
     @property
     def running(self) -> int:
-        """Requests there."""
+        """Returns the number of requests that the conductor has open at this engine."""
         return len(self._waiting) + len(self._answering)
 
     async def begin(
         self, stack: AsyncExitStack, request: web.Request, body: bytes, recall_for: str | None
     ) -> tuple[ClientResponse, bytes]:
-        """Sends a request. The answer is open as long as `stack`. `recall_for` is the model that
-        another engine must serve to take it over, or None if none can. Raises EngineFailed.
+        """Sends a request, and returns the response and its first bytes. Raises EngineFailed.
+
+        The response stays open until `stack` closes. `recall_for` is the model that another engine
+        must serve to take the request over if this engine falls asleep; None forbids a takeover.
         """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
@@ -143,7 +151,7 @@ class Endpoint:
         self._answering.add(upstream)
         stack.callback(self._answering.remove, upstream)
         if kind := _failure_of_status(upstream.status):
-            with suppress(*TROUBLE):  # a part of it will do
+            with suppress(*TROUBLE):  # A partial error body is good enough.
                 first += await asyncio.wait_for(upstream.read(), SILENCE_S)
             answer = web.Response(status=upstream.status, body=first, headers=headers_of(upstream))
             raise EngineFailed(kind, f"status {upstream.status}", answer)
@@ -151,8 +159,11 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Takes back the requests from this number on that have no first byte yet, and whose model
-        another engine can serve."""
+        """Withdraws waiting requests from a sleeping engine, so that they fail over.
+
+        A request is withdrawn if its sequence number is at least `since`, it has received no
+        response bytes, and another engine serves its model.
+        """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
                 ended.set_result(EngineFailed(Failure.RECALLED, "it sleeps"))
@@ -163,24 +174,25 @@ class Endpoint:
         asked = self._session.request(
             request.method,
             self._url + request.raw_path,
-            data=io.BytesIO(body) if body else None,  # A large one is sent in pieces.
+            # BytesIO makes aiohttp send a large body in chunks.
+            data=io.BytesIO(body) if body else None,
             headers=self._marked(forwarded(request)),
             skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
             allow_redirects=False,
         )
         upstream = await stack.enter_async_context(asked)
         first = piece = await upstream.content.readany()
-        # A greeting waits for the first token: once the client has it, no other engine can go on.
+        # Hold status events back until the first token, as sending any byte rules out a failover.
         while piece and len(first) < GREETING_BYTES_MAX and only_greets(first):
             first += (piece := await upstream.content.readany())
         return upstream, first
 
     def _marked(self, headers: Headers) -> Headers:
-        """With the session's Via, which a client's own would replace."""
+        """Adds the conductor's Via header, which a client's Via header would otherwise replace."""
         return [*headers, *self._session.headers.items()]
 
     async def more(self, upstream: ClientResponse) -> bytes:
-        """The next bytes of an answer; empty: it is whole. Raises EngineFailed."""
+        """Returns the next chunk of a response, or b"" at its end. Raises EngineFailed."""
         try:
             return await upstream.content.readany()
         except TROUBLE as error:
@@ -189,27 +201,29 @@ class Endpoint:
             self._signs += 1
 
     async def rest(self, upstream: ClientResponse, first: bytes) -> bytes:
-        """The whole body of an answer. Raises EngineFailed."""
+        """Returns the whole response body, including the chunk `first`. Raises EngineFailed."""
         pieces = [first]
         while pieces[-1]:
             pieces.append(await self.more(upstream))
         return b"".join(pieces)
 
     async def get(self, path: str, headers: Headers = ()) -> Page:
-        """A small page, if it comes in time."""
+        """Fetches a small page. Returns status 0 after a timeout or a connection error."""
         try:
             async with self._session.get(
                 self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
-        except TROUBLE:  # `probe` finds out why
+        except TROUBLE:  # Diagnosing the engine's failure is left to `probe`.
             return Page(0)
 
     async def tokenize(
         self, body: bytes, limit_s: float, credentials: Headers, original: Original | None = None
     ) -> list[int] | None:
-        """A prompt's tokens, or None if the engine cannot say. Raises EngineFailed, and
-        asyncio.TimeoutError."""
+        """Returns a prompt's token ids, or None if the engine cannot tokenise it.
+
+        Raises EngineFailed, or asyncio.TimeoutError after `limit_s`.
+        """
         asked = asyncio.ensure_future(self._tokenize(body, credentials, original))
         try:
             if not await finishes_within(asked, limit_s):
@@ -228,7 +242,10 @@ class Endpoint:
         return await self._tokens_by("/tokenize", "tokens", body, credentials)
 
     async def _can_render(self, credentials: Headers) -> bool:
-        """One flag of vLLM turns all such routes on, and this one then refuses a GET."""
+        """Returns whether the engine has vLLM's /render routes.
+
+        One flag enables them all, so it is enough that one of them answers a GET with status 405.
+        """
         if time.monotonic() >= self._renders_known_until_s:
             status = (await self.get("/v1/messages/render", credentials)).status
             if status in (0, HTTPStatus.UNAUTHORIZED):
@@ -252,12 +269,15 @@ class Endpoint:
                 return [int(token) for token in found[field]]
         except TROUBLE as error:
             raise _failure(error) from None
-        except (ValueError, KeyError, TypeError):  # Its answer has another form.
+        except (ValueError, KeyError, TypeError):  # The response has an unexpected format.
             return None
 
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
-        """Checks its health, and calls `on_late` if that takes `late_s`. Raises EngineFailed. An
-        engine that has stopped listening may yet finish its answers; one that hangs will not."""
+        """Checks the engine's /health, and raises EngineFailed if the check fails.
+
+        Calls `on_late` if the check takes longer than `late_s`. The open requests of a hung engine
+        are failed. Those of an engine that has only stopped listening are left to finish.
+        """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
             late_s = min(late_s, SILENCE_S)
@@ -265,7 +285,7 @@ class Endpoint:
                 on_late()
             waited_s, limit_s = late_s, SILENCE_S
             while not await finishes_within(asked, limit_s - waited_s):
-                # SGLang's check waits as long as a prefill takes, while its other pages answer.
+                # SGLang's check queues behind prefills, so keep waiting while /v1/models responds.
                 patient = self.computes_health and limit_s < COMPUTED_HEALTH_S
                 if not patient or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError
@@ -273,7 +293,7 @@ class Endpoint:
             asked.result()
         except asyncio.TimeoutError:
             if self._signs > signs:
-                return  # It only has much to do.
+                return  # The engine is busy, not hung: it has sent other responses meanwhile.
             for ended in self._waiting:
                 if not ended.done():
                     ended.set_result(EngineFailed(Failure.DISCONNECTED, "it hangs"))
@@ -284,22 +304,25 @@ class Endpoint:
             asked.cancel()
 
     async def _health(self) -> None:
-        """Raises EngineFailed, and asyncio.TimeoutError."""
+        """Requests /health once. Raises EngineFailed or asyncio.TimeoutError if that fails."""
         try:
             async with self._session.get(f"{self._url}/health", timeout=ClientTimeout()) as answer:
                 if answer.status == LOOP:
                     raise EngineFailed(Failure.ERROR, "its address leads back to this conductor")
                 if answer.status >= 500:
                     raise EngineFailed(Failure.ERROR, f"its health has status {answer.status}")
-        except asyncio.TimeoutError:  # an OSError, too
+        except asyncio.TimeoutError:  # The OSError clause below must not catch timeouts.
             raise
         except (ClientError, OSError) as error:
             raise _failure(error) from None
 
 
 async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
-    """Waits in steps. If the conductor itself stands still, that uses up only one of them, and the
-    engine whose answer waits to be read is not taken for late."""
+    """Waits up to `limit_s` for `task`, and returns whether it is done.
+
+    The wait is divided into steps, so that a stall of the conductor's own event loop uses up only
+    one step. Otherwise an engine whose response is waiting to be read would be blamed as late.
+    """
     for _ in range(WAIT_STEPS):
         if task.done():
             break
@@ -308,24 +331,24 @@ async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
 
 
 def headers_of(upstream: ClientResponse) -> Headers:
-    """Those that clients get."""
+    """Returns the engine's response headers that are forwarded to the client."""
     return _end_to_end(upstream.headers)
 
 
 def credentials_of(request: web.Request) -> Headers:
-    """What an engine needs to answer a question on this client's behalf."""
+    """Returns the client's authentication headers, for calls to an engine on its behalf."""
     return [(name, request.headers[name]) for name in CREDENTIALS if name in request.headers]
 
 
 def _end_to_end(headers: Mapping[str, str]) -> list[tuple[str, str]]:
-    """All but those of one connection (RFC 9110, 7.6.1); a repeated header stays repeated."""
+    """Drops the hop-by-hop headers (RFC 9110, 7.6.1), and preserves repeated headers."""
     named = {word.strip().lower() for word in headers.get("Connection", "").split(",")}
     dropped = NOT_PASSED_ON | named
     return [(name, value) for name, value in headers.items() if name.lower() not in dropped]
 
 
 def forwarded(request: web.Request) -> Headers:
-    """The client's headers, and who it is."""
+    """Returns the client's end-to-end headers, with X-Forwarded-For, -Host and -Proto added."""
     headers = [
         each for each in _end_to_end(request.headers) if each[0].lower() != "x-forwarded-for"
     ]
@@ -336,15 +359,17 @@ def forwarded(request: web.Request) -> Headers:
 
 
 def _check_event(first: bytes) -> None:
-    """vLLM has sent status 200 when it finds out that it cannot compute: the first event says so.
-    Raises EngineFailed where that is the engine's fault."""
+    """Raises EngineFailed if a stream's first event reports a server error or overload.
+
+    vLLM sends status 200 before it starts computing, so it reports later errors as events.
+    """
     status, said = first_error(first) or (0, {})
     if kind := _failure_of_status(status):
         raise EngineFailed(kind, f"status {status}", web.json_response(said, status=status))
 
 
 def _failure_of_status(status: int) -> Failure | None:
-    """None for an answer that any engine would give, such as 501 for what none implements."""
+    """Classifies an HTTP status. Returns None if a retry would not help, as with 400 or 501."""
     if status in BUSY_STATUSES:
         return Failure.BUSY
     return Failure.ERROR if 500 <= status <= 599 and status != 501 else None
@@ -358,7 +383,7 @@ def _failure(error: BaseException) -> EngineFailed:
 
 
 def _reason(error: BaseException) -> str:
-    if isinstance(error, ClientSSLError):  # its number is none of the system's
+    if isinstance(error, ClientSSLError):  # An SSL error's errno is not a system error number.
         return f"TLS fails (for plain HTTP write http://): {error}"
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:
         return os.strerror(error.errno)

@@ -1,4 +1,4 @@
-"""What `--explain` prints of a decision, and adds to an answer. Pure values."""
+"""Formats scheduling decisions as the output lines and response headers of `--explain`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from kvstore.conductor.router import Route
 
 
 def decision_line(decision: Decision, urls: Mapping[int, str], tokens: int, block: int) -> str:
-    """`urls` are by the engines' numbers, and `block` is the tokens of a block."""
+    """Returns one line that describes a decision and the alternatives to it.
+
+    `urls` maps engine numbers to URLs, and `block` is the block size in tokens.
+    """
 
     def cached(route: Route) -> int:
         return min(tokens, route.cached_blocks * block)
@@ -29,7 +32,7 @@ def decision_line(decision: Decision, urls: Mapping[int, str], tokens: int, bloc
 
 
 def decision_headers(decision: Decision, prefill: str, decode: str) -> list[tuple[str, str]]:
-    """They name the engines of a request by their URLs."""
+    """Returns the response headers that show a request's engine URLs and its predicted TTFT."""
     return [
         ("X-Kvstore-Prefill", prefill),
         ("X-Kvstore-Decode", decode),

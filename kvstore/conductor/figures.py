@@ -1,4 +1,4 @@
-"""What the proxy counts, for Prometheus. The event loop counts, and the metrics' thread reads."""
+"""Holds the proxy's Prometheus metrics. The event loop writes, and the metrics thread reads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RATIOS: Final = (0.25, 0.5, 0.8, 1.0, 1.25, 2.0, 4.0, float("inf"))
 
 
 class Figures:
-    """`counts`, `tokens` and `more` have the names of their metrics."""
+    """Collects the proxy's counters. `counts`, `tokens` and `more` are keyed by metric name."""
 
     def __init__(self) -> None:
         self.counts = dict.fromkeys(CONDUCTOR_COUNTERS, 0)
@@ -27,14 +27,14 @@ class Figures:
         self._ratios, self._sum = dict.fromkeys(RATIOS, 0), 0.0
 
     def first_token(self, observed_s: float, expected_s: float) -> None:
-        """Notes how good a prediction was."""
+        """Adds the ratio of observed to predicted TTFT to the histogram."""
         ratio = observed_s / max(expected_s, 1e-6)
         self._sum += ratio
         for bound in RATIOS:
             self._ratios[bound] += ratio <= bound
 
     def families(self, engines: Mapping[str, Mapping[str, int]]) -> Iterator[Any]:
-        """`engines`: as `conductor_figures` takes them."""
+        """Yields the Prometheus metric families. `engines` maps each URL to its engine's counts."""
         yield from conductor_figures(dict(self.counts), dict(self.tokens), engines)
         for name, words in MORE_COUNTERS.items():
             yield CounterMetricFamily(f"kvstore_conductor_{name}", words, value=self.more[name])

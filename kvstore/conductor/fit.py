@@ -1,8 +1,8 @@
-"""A cost model of one's own hardware, from times that were measured on it.
+"""Fits a cost model to times that were measured on the user's own hardware.
 
-Each formula of `CostModel` is a sum of terms, so its factors are found by least squares, of
-relative errors: a short prompt counts as much as a long one. A factor that would be negative is
-left out.
+Each formula of `CostModel` is linear in its coefficients, so least squares finds them. The fit
+minimises relative errors, which gives short and long prompts equal weight. A term whose coefficient
+would be negative is dropped.
 """
 
 from __future__ import annotations
@@ -22,24 +22,29 @@ __all__ = ["DECODE_COLUMNS", "PREFILL_COLUMNS", "SAMPLES_MIN", "Fit", "fit", "re
 
 PREFILL_COLUMNS: Final = ("tokens", "cached_tokens", "seconds")
 DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
-LENGTHS_MIN: Final = 3  # of prompts: what grows with them, and with their square
-OFF_MAX: Final = 0.25  # in the median; beyond that, times do not depend on lengths as they should
-_NOTHING: Final = 1e-6  # of a sample: a term that small is left out
+LENGTHS_MIN: Final = 3  # A quadratic fit needs at least three different prompt lengths.
+OFF_MAX: Final = 0.25  # A fit is rejected if its median relative error exceeds this limit.
+# A term is dropped if it contributes less than this fraction of every sample's time.
+_NOTHING: Final = 1e-6
 Rows = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """Errors: of the model against each sample, relative, the median and the worst."""
+    """Holds a fitted cost model, with its (median, maximum) relative errors over the samples."""
 
     model: CostModel
     prefill_errors: tuple[float, float]
-    decode_errors: tuple[float, float] | None  # None: taken over from the base
+    # The decode errors are None if the decode coefficients were copied from the base model.
+    decode_errors: tuple[float, float] | None
 
 
 def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
-    """`prefill`, `decode`: rows of PREFILL_COLUMNS and DECODE_COLUMNS. What no sample tells, the
-    base model says. Raises InvalidArgument where the samples do not make a model."""
+    """Fits a cost model to samples, which are rows of PREFILL_COLUMNS and DECODE_COLUMNS.
+
+    Values that the samples do not determine are copied from `base`. Raises InvalidArgument if the
+    samples have too few prompt lengths or the fit is poor.
+    """
     tokens, cached, seconds = prefill.T
     if len(np.unique(tokens)) < LENGTHS_MIN:
         raise InvalidArgument(f"prefill: give prompts of {LENGTHS_MIN} different lengths or more")
@@ -76,8 +81,11 @@ def fit(base: CostModel, name: str, prefill: Rows, decode: Rows | None) -> Fit:
 def factors_of(
     terms: Sequence[Rows], seconds: Rows, units: Rows | None = None, rcond: float | None = None
 ) -> list[float]:
-    """One for each term, zero or more. Each sample's error counts in its `units`, by default its
-    seconds. With `rcond`, terms that the samples hardly tell apart share the time."""
+    """Returns a non-negative least-squares coefficient for each term.
+
+    Each sample's error is divided by its entry in `units`, which defaults to `seconds`. `rcond` is
+    the cutoff of `numpy.linalg.lstsq`, and makes nearly collinear terms share their weight.
+    """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]
     used = [i for i in range(len(terms)) if columns[:, i].any()]

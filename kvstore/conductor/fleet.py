@@ -1,8 +1,11 @@
-"""The engines behind the proxy: who is there, who is well, what each serves, and how busy it is.
+"""Tracks the engines behind the proxy: their health, models and load. Runs on the event loop.
 
-Life of an engine: named by `Discovery` → watched → no longer named: it gets no more requests, and
-its running answers end as they would have. The routing memory keeps an engine's prefixes until it
-restarts, or has been down or unnamed for FORGET_S. Threads: the event loop's.
+1. When `Discovery` lists an engine, a task starts to probe and scrape it.
+2. When the engine leaves the list, it gets no new requests, but its open ones run to completion.
+3. FORGET_S after its removal, an idle engine is forgotten, and its number can be reused.
+
+The scheduler remembers an engine's cached prefixes until the engine restarts, or has been down or
+unlisted for FORGET_S.
 """
 
 from __future__ import annotations
@@ -31,13 +34,15 @@ from kvstore.conductor.scrape import (
 )
 from kvstore.daemon.log import Log
 
-WATCH_S: Final = 2.0  # between two probes of an engine, and two readings of the list of them
-REPROBE_S: Final = 0.05  # A suspect engine is probed again after so long.
-FORGET_S: Final = 300.0  # An engine that was away for longer is taken to have an empty cache.
-GREET_S: Final = 1.0  # The start, or a request, waits no longer for the engines' pages.
-ASK_AGAIN_S: Final = 1.0  # between two questions for models on behalf of clients
-LOCKED_S: Final = 10.0  # a list of models that needs a client's key is kept so long
-# What the log says when an engine enters a state in which it does not compute.
+WATCH_S: Final = 2.0  # Engines are probed, and the engine list is reread, at this interval.
+REPROBE_S: Final = 0.05  # Probes of a suspect engine are at least this far apart.
+FORGET_S: Final = 300.0  # An engine that is away for longer is assumed to have lost its cache.
+# Startup and requests wait at most this long for the engines' metrics and model lists.
+GREET_S: Final = 1.0
+# Client requests trigger at most one refresh of the model lists in this interval.
+ASK_AGAIN_S: Final = 1.0
+LOCKED_S: Final = 10.0  # A model list that requires a client's API key is refreshed at this age.
+# This table gives the log level and message for each state in which an engine stops serving.
 LOGGED: Final = {
     State.STALLED: ("warning", "engine gives no first tokens, others are asked"),
     State.ASLEEP: ("info", "engine sleeps, others are asked"),
@@ -47,7 +52,10 @@ LOGGED: Final = {
 
 @dataclass(slots=True, eq=False)
 class Engine:
-    """`number`: the scheduler's. `models`: None until it has listed them."""
+    """Holds everything that the conductor knows about one engine.
+
+    `number` identifies it to the scheduler. `models` is None until /v1/models has answered.
+    """
 
     number: int
     url: str
@@ -57,64 +65,73 @@ class Engine:
     queue: Queue = field(default_factory=Queue)
     models: dict[str, dict[str, Any]] | None = None
     listed_s: float = -math.inf
-    metrics: EngineMetrics = field(default_factory=EngineMetrics)  # the latest that it has given
-    sleep_pages: Sequence[str] = SLEEP_PAGES  # those that it may have
+    metrics: EngineMetrics = field(default_factory=EngineMetrics)
+    # A sleep status route is dropped from this list once the engine turns out not to have it.
+    sleep_pages: Sequence[str] = SLEEP_PAGES
     says_asleep: bool = False
     scrapes_begun: int = 0
-    scrape_applied: int = 0  # One that began before it is out of date.
-    sent_while_awake: int = 0  # The requests before this number went there while it was awake.
-    suspected: asyncio.Event = field(default_factory=asyncio.Event)  # hastens its next probe
-    removed_s: float | None = None  # when it was taken off the list
-    passed_s: float = math.inf  # when it last passed a probe
-    sent_s: float = -math.inf  # when it last got a request
-    generating_s: float = -math.inf  # when its count of tokens was last seen to have risen
-    # When its last prefill was in vain, by the request's path and the decode engine's namespaces.
+    scrape_applied: int = 0  # A scrape with a lower sequence number than this is stale.
+    # Requests with a lower sequence number than this were sent while the engine was awake.
+    sent_while_awake: int = 0
+    # Setting this event triggers the engine's next probe early.
+    suspected: asyncio.Event = field(default_factory=asyncio.Event)
+    removed_s: float | None = None  # The engine was removed from the engine list at this time.
+    passed_s: float = math.inf  # The engine last passed a probe at this time.
+    sent_s: float = -math.inf  # The engine was last sent a request at this time.
+    generating_s: float = -math.inf  # The engine's metrics last showed new tokens at this time.
+    # The time of the last failed KV handover is kept per (request path, decode namespaces).
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
-    warned_s: float = -math.inf  # when the log last said that its prefills are of no use
-    done: int = 0  # requests
+    # The last warning about this prefill engine was logged at this time.
+    warned_s: float = -math.inf
+    done: int = 0  # The engine has completed this many requests.
     failed: int = 0
 
     @property
     def listed(self) -> bool:
-        """Whether it is on the list of engines."""
+        """Returns whether the engine is still on the configured engine list."""
         return self.removed_s is None
 
     @property
     def identity(self) -> Identity | None:
-        """Where its blocks are, if it has said."""
+        """Returns the engine's store namespace and node, or None if its metrics lack them."""
         return self.metrics.identity
 
     @property
     def readable(self) -> tuple[bytes, ...]:
-        """The namespaces that it loads from, as `Identity` has them; none if it has not said."""
+        """Returns the ids of the namespaces that the engine loads KV from, or () if unknown."""
         return self.identity.readable if self.identity else ()
 
     def adapter_of(self, model: str) -> str:
-        """The model that this one adapts here; empty if it is none's adapter."""
+        """Returns the base model if `model` is a LoRA adapter on this engine, or else ""."""
         return str((self.models or {}).get(model, {}).get("parent") or "")
 
     def tokens_max(self, model: str) -> int | None:
-        """Of a prompt and its answer together, if the model's card says."""
+        """Returns the model's context length (prompt plus output), or None if it is not listed."""
         most = (self.models or {}).get(self.adapter_of(model) or model, {}).get("max_model_len")
         return most if type(most) is int else None
 
 
 class Fleet:
-    """`engines` is replaced, never changed, so that the metrics' thread may read it."""
+    """Monitors the engines, and selects those that may receive a request.
+
+    The `engines` list is replaced but never mutated, so that the metrics thread can read it.
+    """
 
     def __init__(
         self, discovery: Discovery, conductor: Conductor, log: Log, clock: Callable[[], float]
     ) -> None:
         self._discovery, self._conductor, self._log, self._clock = discovery, conductor, log, clock
         self.engines: list[Engine] = []
-        self._known: dict[str, Engine] = {}  # by URL; the removed too, for FORGET_S
-        self._watched: dict[Engine, asyncio.Future[None]] = {}  # the removed too, while they work
+        # This map from URL to engine keeps a removed engine for FORGET_S, in case it returns.
+        self._known: dict[str, Engine] = {}
+        # A removed engine keeps its monitoring task until its last request has ended.
+        self._watched: dict[Engine, asyncio.Future[None]] = {}
         self._following: asyncio.Future[None] | None = None
         self._asking: asyncio.Future[Any] | None = None
         self._asked_s = -math.inf
 
     async def start(self, session: ClientSession) -> None:
-        """Returns when the engines that are quick to answer have been scraped."""
+        """Starts monitoring, and waits up to GREET_S for the first scrape of each engine."""
         self._update(await self._discovery.engines(), session, quiet=True)
         self._following = asyncio.ensure_future(self._follow(session))
         if scrapes := [asyncio.ensure_future(self.scrape(each)) for each in self.engines]:
@@ -122,16 +139,17 @@ class Fleet:
                 late.cancel()
 
     def close(self) -> None:
-        """Nobody is watched any more."""
+        """Cancels all monitoring tasks."""
         for task in (self._following, self._asking, *self._watched.values()):
             if task is not None:
                 task.cancel()
 
-    # ---- who may get a request
-
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
-        """Those that list the model. If none does, those whose list is not known, or else all: an
-        engine may load an adapter when it is asked for, and says best why it cannot."""
+        """Returns the engines that list `model`.
+
+        If none does, returns the engines whose model list is unknown, or else all engines. An
+        engine may load an adapter on demand, and otherwise gives the most accurate error.
+        """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
         locked = any(now - each.listed_s > LOCKED_S for each in self._reachable())
@@ -152,16 +170,19 @@ class Fleet:
         return [each for each in self.engines if self.state(each) is not State.DOWN]
 
     def state(self, engine: Engine) -> State:
-        """Its health now."""
+        """Returns the engine's current health state."""
         return engine.health.state(self._clock())
 
     def computes(self, engine: Engine) -> bool:
-        """Whether a request there is expected to be computed, or to show that it would be."""
+        """Returns whether the engine is up, or is stalled but due for a trial request."""
         return self.state(engine).rank.up
 
     def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
-        """Those that a request can still go to. It waits at a sleeping engine only if none is
-        awake, as when a trainer has paused them all; else the client gets the others' answer."""
+        """Returns the engines that a request has not tried yet and may still be sent to.
+
+        Sleeping engines are included only if no engine is up, as when a trainer has paused them
+        all. Otherwise the client should get the other engines' error instead of waiting.
+        """
         listed = [each for each in engines if each.listed]
         if any(map(self.computes, listed)):
             listed = [each for each in listed if self.state(each) is not State.ASLEEP]
@@ -175,10 +196,13 @@ class Fleet:
         retried: bool = False,
         trial: bool = True,
     ) -> list[Engine]:
-        """The engines in the best state. The one with the fewest requests is first, and of idle
-        ones the one that was used longest ago. Those with the role `avoid` count only if no other
-        computes. A request that was `retried` after an error goes where the fewest have failed.
-        A request whose first token is not observed is no `trial` of a stalled engine."""
+        """Returns the engines in the best health state, least busy first.
+
+        Ties go to the least recently used engine. Engines with the role `avoid` are returned only
+        if no other engine is up. With `retried`, engines with the fewest recent errors win. Pass
+        `trial=False` if the request's first token is not observed, because such a request cannot
+        show that a stalled engine has recovered.
+        """
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
             errors = engine.health.errors if retried else 0
@@ -192,14 +216,15 @@ class Fleet:
         return sorted(chosen, key=lambda each: (each.endpoint.running, each.sent_s))
 
     async def list_models(self, headers: Headers) -> list[Page]:
-        """Asks all that are not down, also slow ones, which may be a model's only engine."""
+        """Fetches /v1/models from every engine that is not down, or from all if all are down.
+
+        Slow engines are included, because one of them may be the only engine with some model.
+        """
         asked = self._reachable() or self.engines
         return await asyncio.gather(*(self._list(each, headers) for each in asked))
 
-    # ---- what becomes of them
-
     def observe(self, engine: Engine, event: Event, reason: str = "") -> None:
-        """Gives an event to the engine's health, and logs a change that operators should know."""
+        """Applies an event to the engine's health, and logs when it stops or resumes serving."""
         now = self._clock()
         before = engine.health.state(now)
         engine.health.observe(event, now)
@@ -214,7 +239,7 @@ class Fleet:
             engine.suspected.set()
 
     def forget_cache(self, engine: Engine) -> None:
-        """Drops the engine's prefixes from the routing memory."""
+        """Makes the scheduler forget which prefixes the engine has cached."""
         self._conductor.prefixes.forget(engine.number)
 
     async def _follow(self, session: ClientSession) -> None:
@@ -252,12 +277,13 @@ class Fleet:
         number = next(i for i in itertools.count() if i not in taken)
         self._conductor.make_room(number)
         engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
-        self.forget_cache(engine)  # An earlier engine may have had its number.
+        self.forget_cache(engine)  # The number may have belonged to a removed engine.
         return engine
 
     async def _watch(self, engine: Engine) -> None:
-        """Probes and scrapes it every WATCH_S, and sooner when it becomes suspect."""
-        usual_s = 0.0  # SGLang's health check computes, and always takes a second.
+        """Probes and scrapes an engine every WATCH_S, and sooner when it becomes suspect."""
+        # A probe is late only relative to its usual time, as SGLang's always takes a second.
+        usual_s = 0.0
         while True:
             engine.suspected.clear()
             began_s = self._clock()
@@ -268,11 +294,12 @@ class Fleet:
                 usual_s = min(self._clock() - began_s, TOKENIZE_S)
                 await self.scrape(engine)
             except EngineFailed as error:
-                # An address of a family that this host lacks fails as a lack of ports does.
+                # An engine that has worked is not blamed when the conductor runs out of resources.
+                # A new engine is marked down, as missing IPv6 support looks like a port shortage.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
-                    engine.sleep_pages = SLEEP_PAGES  # It may come back with other flags.
+                    engine.sleep_pages = SLEEP_PAGES  # The engine may restart with other routes.
                     self.observe(engine, Event.FAILED, str(error))
-            except Exception as error:  # Nobody else would hear of it.
+            except Exception as error:  # An uncaught error would end this monitoring task silently.
                 self.observe(engine, Event.FAILED, f"its health cannot be asked for: {error!r}")
             else:
                 self._passed(engine)
@@ -289,13 +316,20 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        if engine.says_asleep:  # It may have been down until now.
+        if engine.says_asleep:  # SLEEPS is repeated because it is ignored while an engine is down.
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):
             self.observe(engine, Event.NO_TOKENS)
 
     async def scrape(self, engine: Engine, credentials: Headers = ()) -> None:
-        """Reads its metrics, its models, and whether it sleeps."""
+        """Refreshes the engine's metrics, model list and sleep state.
+
+        Scrapes can overlap, so each has a sequence number:
+
+        1. Periodic scrape 7 reads that the engine is awake, and waits for a slow /metrics.
+        2. A client calls /sleep, and the resulting scrape 8 marks the engine as asleep.
+        3. Scrape 7 completes. Its metrics and sleep state are discarded, because 8 is newer.
+        """
         running, sent = engine.endpoint.running, engine.endpoint.sent
         number = engine.scrapes_begun = engine.scrapes_begun + 1
         page, paused, _ = await asyncio.gather(
@@ -323,8 +357,10 @@ class Fleet:
             self.observe(engine, Event.AWAKE)
 
     async def _paused(self, engine: Engine) -> bool | None:
-        """What its SLEEP_PAGES say, or None if one has not answered. A page that it lacks is not
-        asked for again, since that would fill its log."""
+        """Returns whether the engine reports being asleep or paused, or None if that is unknown.
+
+        A status route that the engine lacks is not requested again, to keep 404s out of its log.
+        """
         paths = engine.sleep_pages
         pages = dict(
             zip(paths, await asyncio.gather(*map(engine.endpoint.get, paths)), strict=True)
@@ -335,8 +371,10 @@ class Fleet:
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Requests that may have come after it fell asleep fail over, if an engine that is awake
-        can serve them. Any other would only be sent to it again."""
+        """Marks an engine as asleep, and fails over requests sent since it was last seen awake.
+
+        A request stays if no healthy engine serves its model, since it would only be sent back.
+        """
 
         def served_elsewhere(model: str) -> bool:
             return any(self.state(each) is State.HEALTHY for each in self._known_to_serve(model))

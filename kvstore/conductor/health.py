@@ -1,10 +1,10 @@
-"""An engine's health: one named state, and the table of its transitions.
+"""Defines the state machine for an engine's health.
 
-A request never marks an engine as down by itself, since the fault may be the request's. A broken
-connection makes the engine suspect until a probe has decided. An error counts against it only if
+One failed request never marks an engine as down, because the request may be at fault. A broken
+connection makes the engine suspect until the next probe. An error counts against an engine only if
 another engine then answers the same request.
 
-Pure: events and `now` go in, and states come out. Threads: one changes it, and any may read it.
+The caller passes in the time. One thread may update the state, and any thread may read it.
 """
 
 from __future__ import annotations
@@ -14,50 +14,52 @@ from collections.abc import Mapping
 from enum import Enum, IntEnum, auto
 from typing import Final
 
-BUSY_S: Final = 1.0  # An engine that has turned a request away is passed over for so long.
-DOWN_S: Final = 10.0  # An engine stays down for so long after its last failure.
-TRIAL_S: Final = 60.0  # A stalled engine gets one prompt in this time.
-STRIKES_MAX: Final = 3  # So many errors in a row, of requests that others answered, are a failure.
-ABANDONED_MAX: Final = 3  # So many clients in a row that wait in vain mean that it has stalled.
+BUSY_S: Final = 1.0  # An engine that has reported overload is avoided for this long.
+DOWN_S: Final = 10.0  # An engine stays down for at least this long after its last failure.
+TRIAL_S: Final = 60.0  # A stalled engine gets one trial request in each such interval.
+# An engine is down after failing this many requests in a row that other engines then answered.
+STRIKES_MAX: Final = 3
+# An engine is stalled after this many clients in a row give up on an overdue first token.
+ABANDONED_MAX: Final = 3
 
 
 class State(IntEnum):
-    """In the order in which engines are preferred."""
+    """Lists an engine's health states, from the most to the least preferred for routing."""
 
     HEALTHY = auto()
-    ON_TRIAL = auto()  # It had stalled, and may have one prompt as if it were healthy.
-    BUSY = auto()  # It has just said that it has no room.
-    SUSPECT = auto()  # An answer was late or broke off, and no probe has passed since.
-    STALLED = auto()  # It passes its probes, but gives no first tokens.
-    ASLEEP = auto()  # It says that it sleeps or is paused, so requests would wait there.
-    DOWN = auto()  # It has failed a probe, or fails requests that others answer.
+    ON_TRIAL = auto()  # The engine has stalled, and gets one request to test its recovery.
+    BUSY = auto()  # The engine has just reported overload.
+    SUSPECT = auto()  # A response was late or broke off, and no probe has passed since.
+    STALLED = auto()  # The engine passes its probes, but produces no first tokens.
+    ASLEEP = auto()  # The engine is asleep or paused, so requests would wait there.
+    DOWN = auto()  # The engine has failed a probe, or fails requests that other engines answer.
 
     @property
     def rank(self) -> State:
-        """Engines of the lowest rank get the requests."""
+        """Returns the state to sort engines by, in which an engine on trial counts as healthy."""
         return State.HEALTHY if self is State.ON_TRIAL else self
 
     @property
     def up(self) -> bool:
-        """Whether the engine is expected to compute."""
+        """Returns whether an engine in this state is expected to serve requests."""
         return self in (State.HEALTHY, State.BUSY, State.SUSPECT)
 
 
 class Event(Enum):
-    """What is observed of an engine."""
+    """Lists the observations that can change an engine's health state."""
 
     PROBE_PASSED = auto()
-    FAILED = auto()  # A probe has failed, or the engine has STRIKES_MAX strikes.
-    NO_ANSWER = auto()  # An answer is late, or a connection has failed.
+    FAILED = auto()  # The engine has failed a probe, or STRIKES_MAX valid requests in a row.
+    NO_ANSWER = auto()  # A response is late, or a connection has failed.
     NO_ROOM = auto()
     SLEEPS = auto()
     AWAKE = auto()
-    NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients have left.
-    SENT = auto()  # It has got a prompt whose first token will be observed.
+    NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients gave up waiting.
+    SENT = auto()  # The engine was sent a request whose first token will be observed.
     FIRST_TOKEN = auto()
 
 
-# For each event, the states in which it has an effect, and the state that follows.
+# This table maps each event to the states in which it applies, and to the resulting state.
 TRANSITIONS: Final[Mapping[Event, tuple[set[State], State]]] = {
     Event.PROBE_PASSED: ({State.SUSPECT, State.DOWN}, State.HEALTHY),
     Event.FAILED: (set(State), State.DOWN),
@@ -72,16 +74,17 @@ TRANSITIONS: Final[Mapping[Event, tuple[set[State], State]]] = {
 
 
 class Health:
-    """The state of one engine, and the counts that lead to events."""
+    """Holds the health state and the failure counters of one engine."""
 
     def __init__(self) -> None:
         self._state, self._since_s = State.HEALTHY, -math.inf
-        self.errors = 0  # since its last good answer, whoever was at fault
-        self._strikes = 0  # those of them whose request another engine has answered
-        self._abandoned = 0  # clients that waited in vain since its last first token
+        # Every error since the engine's last success counts here, whatever caused it.
+        self.errors = 0
+        self._strikes = 0  # A strike is an error on a request that another engine then answered.
+        self._abandoned = 0  # This many clients gave up waiting since the last first token.
 
     def state(self, now: float) -> State:
-        """Two states end with time alone."""
+        """Returns the state at `now`, taking into account that BUSY and STALLED expire."""
         if self._state is State.BUSY and now >= self._since_s + BUSY_S:
             return State.HEALTHY
         if self._state is State.STALLED and now >= self._since_s + TRIAL_S:
@@ -89,7 +92,7 @@ class Health:
         return self._state
 
     def observe(self, event: Event, now: float) -> None:
-        """Makes the event's transition. Nothing else changes the state."""
+        """Applies the event's entry in TRANSITIONS. No other method changes the state."""
         state, (sources, target) = self.state(now), TRANSITIONS[event]
         if event in (Event.FIRST_TOKEN, Event.FAILED, Event.SLEEPS):
             self._abandoned = 0
@@ -98,21 +101,26 @@ class Health:
             self._state, self._since_s = target, now
 
     def count_answer(self) -> None:
-        """Records that it has computed an answer."""
+        """Records a successful response, which resets the engine's error counters."""
         self.errors = self._strikes = 0
 
     def count_error(self) -> None:
-        """Records that a request has failed there, perhaps by the request's own fault."""
+        """Records that a request has failed on the engine, whichever of the two is at fault."""
         self.errors += 1
 
     def count_strike(self) -> bool:
-        """Records that another engine has answered such a request. Returns whether that is FAILED.
-        An engine that has answered something since is not blamed."""
+        """Records that another engine has answered a request that this engine failed.
+
+        Returns True if the caller should report Event.FAILED. The failure is not counted if this
+        engine has answered another request since.
+        """
         self._strikes = min(self._strikes + 1, self.errors)
         return self._strikes >= STRIKES_MAX
 
     def count_abandoned(self) -> bool:
-        """Records that a client left when its first token was due. Returns whether that is
-        NO_TOKENS."""
+        """Records that a client disconnected while its first token was overdue.
+
+        Returns True if the caller should report Event.NO_TOKENS.
+        """
         self._abandoned += 1
         return self._abandoned >= ABANDONED_MAX

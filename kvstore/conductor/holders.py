@@ -1,6 +1,11 @@
-"""How much of a prompt lies beside each engine, by the master of the engines' cluster.
+"""Asks the store's master how much of a prompt is stored on each engine's node.
 
-an engine's identity → its namespace's BlockSpec → keys → the run that each node holds → its node
+1. An engine's metrics name its namespace and its node (see `Identity`).
+2. The namespace's BlockSpec, fetched from the master, turns the prompt's tokens into block keys.
+3. The master returns the length of the prefix that each node holds.
+4. Each engine is credited with the prefix on its own node.
+
+All code runs on the event loop.
 """
 
 from __future__ import annotations
@@ -24,28 +29,37 @@ from kvstore.paged.groups import shard_keys
 from kvstore.spec import BlockSpec
 from kvstore.tokens import Token
 
-ANSWER_S: Final = 0.25  # a master that takes longer is away: routing goes on without it
-LOOK_S: Final = 5.0  # nodes and namespaces are as old as that
+# A prefix match times out after this long, and the request is then routed without the master.
+ANSWER_S: Final = 0.25
+LOOK_S: Final = 5.0  # The lists of nodes and namespaces are refreshed at this interval.
 LOOK_MOST_S: Final = 1.0
-COMPARE_S: Final = 5.0  # between two comparisons of how many nodes each master hears
-RETRY_S: Final = 0.5  # between two looks while no master answers
-REPLICATE_S: Final = 10.0  # to order the copies
-REPLICATING_MAX: Final = 16  # prefixes at once; an engine loads any other from where it is
+COMPARE_S: Final = 5.0  # The masters' counts of live nodes are compared at this interval.
+RETRY_S: Final = 0.5  # While no master answers, the conductor retries at this interval.
+REPLICATE_S: Final = 10.0  # `REPLICATE_S` is the timeout of a Replicate call to the master.
+# Beyond this many concurrent replications, an engine loads its prefix from the remote node.
+REPLICATING_MAX: Final = 16
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Leading tokens of a prompt: beside each engine whose node is known, and on any node."""
+    """Holds the length of a prompt's stored prefix, in tokens.
+
+    `beside` has the length on each engine's own node, if that node is known. `anywhere` has the
+    longest length on any node.
+    """
 
     beside: dict[Identity, int] = field(default_factory=dict)
     anywhere: int = 0
 
 
 class Holders:
-    """Made within an event loop. `master` has the masters' gRPC addresses, separated by commas, and
-    `ca` is as in `Masters`. `world_size` is that of engines that do not say theirs. The log says
-    when no master is of use, and when one is again."""
+    """Looks up and replicates prefixes through the master. Must be created on an event loop.
+
+    `master` lists the masters' gRPC addresses, separated by commas, and `ca` is their CA
+    certificate. `world_size` is the tensor-parallel size of engines that do not report one. Losing
+    and regaining the masters is logged.
+    """
 
     def __init__(
         self,
@@ -67,29 +81,31 @@ class Holders:
         )
         self._masters = Masters(addresses, ca, REPLICATE_S, log)
         self._trouble = self._copy_trouble = ""
-        self._answers = False  # The current master has answered its last call.
+        self._answers = False  # `_answers` is True if the current master answered its last call.
         self._background: list[asyncio.Future[None]] = []
-        self._specs: dict[bytes, BlockSpec] = {}  # by the namespace's id
+        self._specs: dict[bytes, BlockSpec] = {}  # The specs are keyed by namespace id.
         self._nodes: list[pb.Node] = []
-        self._strays: set[str] = set()  # nodes that the log has named
+        self._strays: set[str] = (
+            set()
+        )  # Each unknown node is remembered, so it is logged only once.
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        self.replicated = 0  # prefixes
+        self.replicated = 0  # The master has ordered copies of this many prefixes.
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
-        """The arguments of a call: its deadline, and the token if there is one."""
+        """Returns the keyword arguments of a gRPC call: its timeout and any auth token."""
         secret = self._token.secrets[0]
         metadata = [("authorization", bearer(secret))] if secret else None
         return {"timeout": timeout_s, "metadata": metadata}
 
     async def start(self) -> None:
-        """Looks once, and from then on in the background, so that no request waits for it."""
+        """Fetches the nodes and namespaces, then refreshes them in the background."""
         await self.look()
         self._background.append(asyncio.ensure_future(self._follow()))
         if len(self._masters.addresses) > 1:
             self._background.append(asyncio.ensure_future(self._compare()))
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Cancels the background tasks and closes the channels to the masters."""
         for task in (*self._background, *self._replicating.values()):
             task.cancel()
         await self._masters.close()
@@ -104,7 +120,10 @@ class Holders:
                 await self.look()
 
     async def _compare(self) -> None:
-        """A master that is cut off from nodes still answers, with an index that is out of date."""
+        """Periodically switches to the master that sees the most live nodes.
+
+        A master that is partitioned from the nodes still answers, but from a stale index.
+        """
         while True:
             await asyncio.sleep(COMPARE_S)
             stub = self._masters.stub
@@ -116,12 +135,12 @@ class Holders:
                 await self.look()
 
     def _leave(self, index: int | None = None) -> None:
-        """Until the next look, no request asks a master."""
+        """Fails over to another master. Prefix lookups are skipped until `look` succeeds."""
         self._masters.fail_over(index)
         self._nodes, self._answers = [], False
 
     async def look(self) -> None:
-        """Learns the nodes and the namespaces from the first master that answers."""
+        """Fetches the lists of nodes and namespaces from the first master that answers."""
         for left in reversed(range(len(self._masters.addresses))):
             stub, within = self._masters.stub, self._within(LOOK_MOST_S)
             try:
@@ -143,13 +162,20 @@ class Holders:
         self._nodes = list(nodes.nodes)
 
     def node_of(self, engine: Identity) -> str:
-        """The address of the node that should get its blocks; empty if none is known."""
+        """Returns the address of the node that should receive an engine's blocks, or else ""."""
         nodes = self._nodes_of(engine)
         well = [node.address for node in nodes if not (node.suspect or node.draining)]
         return next(iter(well), "") if nodes else engine.node
 
     async def find(self, engines: Sequence[Identity | None], tokens: Any) -> Held:
-        """What the master knows of a prompt in these engines' namespaces; perhaps nothing."""
+        """Returns how much of a prompt is stored in the engines' namespaces.
+
+        The result is empty if no master answers, or if a failover overlaps the lookup:
+
+        1. This call asks master A, which identifies nodes by its own numbers.
+        2. Another call fails over to master B, and the node list is replaced with B's.
+        3. A's reply arrives. Its numbers do not match the node list, so it is discarded.
+        """
         if not self._nodes:
             return Held()
         known = {each for each in engines if each and self._sources(each, engines)}
@@ -158,7 +184,7 @@ class Holders:
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
             )
-        if not known:  # the master hears of a namespace with its first block
+        if not known:  # The master learns of a namespace only when its first block is stored.
             return Held()
         self._name_strays(known)
         sources = {each: self._sources(each, engines) for each in known}
@@ -169,7 +195,7 @@ class Holders:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
-        if stub is not self._masters.stub:  # Each master numbers the nodes in its own way.
+        if stub is not self._masters.stub:  # Node numbers from the previous master are meaningless.
             return Held()
         self._tell("")
         runs = dict(zip(kinds, found, strict=True))
@@ -181,8 +207,11 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """For each known namespace that it loads from, who stores blocks there. Where none of these
-        engines does, the primary group is taken to be like its own."""
+        """Returns the identity of a writer for each known namespace that `engine` loads from.
+
+        If none of `engines` writes to a namespace, its primary KV group is assumed to equal that of
+        `engine`.
+        """
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
             writers.get(name) or Identity(name, "", "", engine.groups[:1])
@@ -191,7 +220,7 @@ class Holders:
         ]
 
     def replicate(self, engine: Identity, engines: Sequence[Identity | None], tokens: Any) -> None:
-        """Has this prefix copied to the node of one of these engines, in the background."""
+        """Asks the master, in the background, to copy the prefix `tokens` to `engine`'s node."""
         node, sources = self.node_of(engine), self._sources(engine, engines)
         if not node or not sources:
             return
@@ -225,7 +254,10 @@ class Holders:
         return engine.groups or (plain,)
 
     def _keys(self, engine: Identity, tokens: Any, primary: bool = False) -> list[Any]:
-        """Of each group (rank, block, 32); with `primary` only of that group's rank 0."""
+        """Returns the block keys of each KV group, as arrays of shape (ranks, blocks, 32).
+
+        With `primary`, returns only the keys of rank 0 of the first group.
+        """
         spec, found = self._specs[engine.namespace], []
         chain = make_keys(spec, tokens).array
         for place, (number, size, shards) in enumerate(self._groups(engine)[: primary or None]):
@@ -236,10 +268,12 @@ class Holders:
         return found
 
     async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
-        """Leading tokens by the number of each node. A chain may alternate between the sources."""
-        sources = [
-            each for each in sources if each.namespace in self._specs
-        ]  # A look may have ended.
+        """Returns a map from node number to the length, in tokens, of the prefix on that node.
+
+        Each block of the prefix may be in the namespace of any of the `sources`.
+        """
+        # A concurrent refresh may have removed a namespace.
+        sources = [each for each in sources if each.namespace in self._specs]
         if not sources:
             return {}
         size, within = self._groups(sources[0])[0][1], self._within(ANSWER_S)
@@ -261,7 +295,10 @@ class Holders:
         return [node for node in self._nodes if engine.host and node.host == engine.host]
 
     def _name_strays(self, engines: Collection[Identity]) -> None:
-        """Once for each node, as its engine's blocks are then placed and found without it."""
+        """Warns once about each node that an engine reports but the master does not know.
+
+        Placement and routing ignore such a node.
+        """
         for node in {each.node for each in engines if each.node and not self._nodes_of(each)}:
             if node not in self._strays:
                 self._strays.add(node)
@@ -269,7 +306,7 @@ class Holders:
                 self._log.write("warning", "an engine names a node that the master lacks", fields)
 
     def _lose(self, stub: Any, error: BaseException, quiet: bool = False) -> None:
-        """Leaves the master whose call has failed, unless another call has left it already."""
+        """Fails over after an error on `stub`, unless another call has already done so."""
         if stub is not self._masters.stub:
             return
         self._leave()
@@ -279,7 +316,7 @@ class Holders:
         refused = isinstance(error, grpc.aio.AioRpcError) and error.code().name == "UNAUTHENTICATED"
         if refused and self._token.secrets[0]:
             why = "it refuses the token of --token-file"
-        if "http" in why.lower():  # something else has answered
+        if "http" in why.lower():  # An HTTP error suggests that the port is not a gRPC port.
             why += "; this must be the master's port for gRPC, 7501 by default"
         self._tell(f"the master does not answer, routing by history: {why}")
 
@@ -291,7 +328,10 @@ class Holders:
 
 
 def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
-    """How many leading blocks each node holds, each in any of these located chains."""
+    """Returns each node's prefix length in blocks, given Locate results for several namespaces.
+
+    A block counts if the node holds it in any of the namespaces.
+    """
     runs: dict[int, int] = {}
     for block, located in enumerate(zip(*chains, strict=True)):
         going_on = {node for each in located for node in each.nodes if runs.get(node, 0) == block}
@@ -302,7 +342,7 @@ def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
 
 
 def _readable(namespace: pb.Namespace) -> BlockSpec | None:
-    """None where its keys cannot be made, since it has a salt."""
+    """Returns a namespace's BlockSpec, or None if its keys cannot be derived, as with a salt."""
     try:
         spec = BlockSpec.described(namespace.spec)
     except (InvalidArgument, TypeError):

@@ -1,7 +1,8 @@
-"""A cost model that learns from the times that are observed, while requests are served.
+"""Learns a cost model online from the latencies of the requests that the conductor serves.
 
-Each formula is a sum of terms, fitted to the latest samples by least absolute relative error: a
-warm-up, or a hit that nobody expected, then moves it little. Threads: one at a time.
+Each formula is a weighted sum of terms, fitted to the latest samples. The fit minimises the
+absolute relative error, so outliers such as a warm-up or an unexpected cache hit have little
+effect. The classes are not thread-safe.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from kvstore.conductor.conductor import DECODE_S
 from kvstore.conductor.cost import CostModel
 from kvstore.conductor.fit import factors_of
 
-WINDOW: Final = 200  # samples of each formula; older ones are forgotten
-FITTED_FROM: Final = 5  # samples; with fewer the start is only scaled
-ROUNDS: Final = 5  # of reweighting
-NOISE: Final = 0.05  # relative errors below it count as equal
-ALIKE: Final = 0.005  # terms that the samples tell apart less than this share their time
-FLOOR: Final = 0.01  # of the mean time: so much a hit always saves, and load always costs
-# It describes no hardware, and no request is refused by it. Only its proportions matter: they let
-# the first requests go where they are cached and where few others are.
+WINDOW: Final = 200  # Each formula is fitted to at most this many recent samples.
+FITTED_FROM: Final = 5  # With fewer samples than this, the initial model is only rescaled.
+ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least squares.
+NOISE: Final = 0.05  # Samples with a relative error below this value get equal weight.
+ALIKE: Final = 0.005  # This `rcond` cutoff makes nearly collinear terms share their weight.
+# Some weights have a floor (a share of the median time), so routing never ignores hits or load.
+FLOOR: Final = 0.01
+# The default cost model describes no real hardware, so it is never used to reject requests.
+# The default model's proportions steer the first requests to engines with hits and little load.
 UNKNOWN: Final = CostModel(
     name="unknown",
     source="nothing yet",
@@ -42,32 +44,38 @@ UNKNOWN: Final = CostModel(
 
 
 def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list[float]:
-    """Of one prompt, with the decode steps that were timed with it. Those of a batch add up."""
+    """Returns the regression terms of one prefill, which can be summed over a batch.
+
+    `steps` is the number of decode steps that the measured time includes.
+    """
     return [1, tokens, tokens - cached, tokens * tokens - cached * cached, copied, steps]
 
 
 class Formula:
-    """Seconds as a sum of terms. `start`: their factors. `floored`: terms that never vanish."""
+    """Models a duration as a weighted sum of terms, and fits the weights to samples.
+
+    `start` has the initial weights. `floored` has the indices of weights that must stay positive.
+    """
 
     def __init__(self, start: Sequence[float], floored: Sequence[int] = ()) -> None:
         self._start, self._floored = np.array(start, float), floored
         self._samples: deque[list[float]] = deque(maxlen=WINDOW)
         self._factors: list[float] = list(start)
-        self._fresh = 0  # samples since the last fit
+        self._fresh = 0  # This many samples have arrived since the last fit.
 
     @property
     def fitted(self) -> bool:
-        """Whether it rests on observations."""
+        """Returns whether there are enough samples for a full fit."""
         return len(self._samples) >= FITTED_FROM
 
     def observe(self, terms: Sequence[float], seconds: float) -> None:
-        """Takes a sample."""
+        """Records a sample, unless its duration is zero or negative."""
         if seconds > 0:
             self._samples.append([*terms, seconds])
             self._fresh += 1
 
     def factors(self) -> list[float]:
-        """Fitted again when a twentieth of the samples is new, since that takes a millisecond."""
+        """Returns the weights. Refits only when 5% of samples are new, as a fit takes 1 ms."""
         if self._fresh > len(self._samples) // 20:
             self._factors, self._fresh = self._fit(), 0
         return self._factors
@@ -89,7 +97,7 @@ class Formula:
 
 
 class Learner:
-    """The times of the engines of one model. `given`: where it starts, if anybody knows."""
+    """Learns the latencies of one model's engines, starting from the cost model `given`, if any."""
 
     def __init__(self, given: CostModel | None) -> None:
         self._given = given is not None
@@ -104,27 +112,28 @@ class Learner:
             floored=(2, 4),
         )
         self.step = Formula([start.step_s, start.step_request_s, start.step_token_s], floored=(1,))
-        self.handover = Formula([start.prefill_s + start.step_s, load_s])  # of 1, and of tokens
+        # The time of a KV handover is modelled as a fixed cost plus a cost per token.
+        self.handover = Formula([start.prefill_s + start.step_s, load_s])
         self._decodes_s: deque[float] = deque(maxlen=WINDOW)
         self._prompts_s = start.prefill_s
 
     @property
     def knows_ttft(self) -> bool:
-        """Whether a request may be refused by its prediction."""
+        """Returns whether the TTFT prediction is reliable enough to reject requests."""
         return self._given or self.prefill.fitted
 
     @property
     def knows_tbt(self) -> bool:
-        """Likewise."""
+        """Returns whether the TBT prediction is reliable enough to reject requests."""
         return self._given or self.step.fitted
 
     @property
     def usual_prefill_s(self) -> float:
-        """Of a prompt of which nothing is known."""
+        """Returns the moving average of prefill times, for prompts of unknown length."""
         return self._prompts_s
 
     def cost(self) -> CostModel:
-        """As it is known now."""
+        """Returns the cost model with the coefficients that have been learned so far."""
         fixed_s, load_s, computed_s, pair_s, copy_s, _ = self.prefill.factors()
         step_s, request_s, token_s = self.step.factors()
         token_bytes = self._start.token_bytes or 1
@@ -142,22 +151,22 @@ class Learner:
         )
 
     def prefilled(self, terms: Sequence[float], seconds: float) -> None:
-        """An engine took so long for prompts with this sum of `prefill_terms`."""
+        """Records the duration of a prefill batch. `terms` is the sum of its `prefill_terms`."""
         self.prefill.observe(terms, seconds)
         if not terms[-1]:
             self._prompts_s += (seconds / terms[0] - self._prompts_s) / 4
 
     def handover_s(self, tokens: int) -> float:
-        """From the end of a prefill to the first token of the engine that decodes."""
+        """Predicts the time from the end of a prefill to the decode engine's first token."""
         fixed_s, token_s = self.handover.factors()
         return fixed_s + token_s * tokens
 
     def decoded(self, seconds: float) -> None:
-        """A request took so long from its first token to its last."""
+        """Records the time from a request's first token to its last."""
         self._decodes_s.append(seconds)
 
     def decode_s(self) -> float:
-        """Nine of ten requests decode no longer than this."""
+        """Returns the 90th percentile of recent decode durations, or DECODE_S if there are few."""
         if len(self._decodes_s) < FITTED_FROM:
             return DECODE_S
         return sorted(self._decodes_s)[len(self._decodes_s) * 9 // 10]

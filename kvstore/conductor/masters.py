@@ -1,8 +1,7 @@
-"""The conductor's gRPC channel to one of a cluster's masters, and its failover to the next.
+"""Keeps the conductor's gRPC channel to a master, and fails over. Runs on the event loop.
 
-A channel stays with a connection that hangs, and backs off for up to two minutes from one that is
-refused. So a failover makes a new channel, also where there is only one address.
-Threads: the event loop's.
+A gRPC channel keeps using a hung connection, and backs off for up to two minutes after a refused
+one. Every failover therefore opens a new channel, even if there is only one address.
 """
 
 from __future__ import annotations
@@ -20,13 +19,16 @@ import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 
-# Without it, a new channel would share the old one's connection and backoff.
+# Without this option, a new gRPC channel would share the old one's connection and backoff.
 OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 
 
 class Masters:
-    """`stub` calls the master at `address`. `ca` has signed their certificates; None means that
-    they have none. No call takes longer than `call_s`. Raises InvalidArgument."""
+    """Provides `stub`, the gRPC stub of the current master at `address`.
+
+    `ca` is the masters' CA certificate, or None for plaintext. `call_s` must be at least the
+    longest timeout of any call. The constructor raises InvalidArgument if `ca` is unusable.
+    """
 
     def __init__(self, addresses: Sequence[str], ca: Path | None, call_s: float, log: Log) -> None:
         self.addresses, self._call_s = addresses, call_s
@@ -43,7 +45,7 @@ class Masters:
     def _open(self, address: str) -> grpc.aio.Channel:
         if self._ca is None:
             return grpc.aio.insecure_channel(address, OWN_CONNECTION)
-        try:  # A renewal may have replaced the CA too.
+        try:  # The CA file is reread, because a certificate renewal may have replaced it.
             self._credentials, self._trouble = _credentials(self._ca), ""
         except InvalidArgument as error:
             if str(error) != self._trouble:
@@ -52,14 +54,17 @@ class Masters:
         return grpc.aio.secure_channel(address, self._credentials, OWN_CONNECTION)
 
     async def find_better(self, within: Mapping[str, Any]) -> int | None:
-        """The index of the master that hears the most nodes, if the current one answers and hears
-        fewer. `within` has the arguments of a call."""
+        """Returns the index of the master with the most live nodes, if it beats the current one.
+
+        Returns None otherwise, or if the current master does not answer. `within` has the keyword
+        arguments for the gRPC calls.
+        """
         current = self._index
         heard = await asyncio.gather(*(self._nodes_heard(each, within) for each in self.addresses))
         return heard.index(max(heard)) if 0 <= heard[current] < max(heard) else None
 
     async def _nodes_heard(self, address: str, within: Mapping[str, Any]) -> int:
-        """-1 if that master does not answer."""
+        """Returns how many live nodes the master at `address` sees, or -1 if it does not answer."""
         async with self._open(address) as channel:
             stub: Any = pb_grpc.MasterStub(channel)
             try:
@@ -69,8 +74,11 @@ class Masters:
         return sum(not node.suspect for node in answer.nodes)
 
     def fail_over(self, index: int | None = None) -> None:
-        """Takes this address, or else the next. Calls that are under way end by their deadlines,
-        since closing their channel now would cancel the requests that wait for them."""
+        """Switches to the master at `index`, or by default to the next one.
+
+        The old channel stays open until its calls have timed out, because closing it now would
+        cancel the client requests that await them.
+        """
 
         async def retire(channel: grpc.aio.Channel) -> None:
             await asyncio.sleep(self._call_s)
@@ -82,7 +90,7 @@ class Masters:
         self._connect((self._index + 1) % len(self.addresses) if index is None else index)
 
     async def close(self) -> None:
-        """Ends all connections."""
+        """Closes the current channel and any channels left over from failovers."""
         for task, channel in list(self._retired.items()):
             task.cancel()
             await channel.close()

@@ -1,8 +1,8 @@
-"""Pictures, sounds and files in a prompt, and the tokens that stand for them. Pure values.
+"""Finds the media (images, audio, video and files) in a prompt, and estimates their tokens.
 
-Only an engine that fetches and decodes a medium knows its tokens, so none is asked. A prompt is cut
-before its first medium. An engine tokenises the head, which so matches the chat's earlier turns and
-the store's blocks. The tail is estimated, in such a way that equal tails give equal tokens.
+Exact tokens would require an engine to fetch and decode the media, so the prompt is cut before its
+first media item. An engine tokenises the prefix, which then matches earlier turns of the chat and
+the store's blocks. The suffix gets placeholder tokens, which are equal for equal content.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-# What models commonly spend on one, whatever its size in bytes.
+# Models typically use this many tokens for one media item, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-MEDIA_TOKENS_MAX: Final = 1 << 16  # in one prompt; each further medium counts as DIGEST_TOKENS
+# Once a prompt has this many media tokens, each further item counts as only DIGEST_TOKENS.
+MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
-TOKEN_BYTES: Final = 4  # of text
-# By the `type` of a part. vLLM also takes a part that has such a field and no type.
+TOKEN_BYTES: Final = 4  # One token is assumed to cover this many bytes of text.
+# `_KINDS` maps a content part's `type` (or a field name, if it has no type) to its kind of media.
 _KINDS: Final = {
     "audio": "audio",
     "audio_embeds": "audio",
@@ -43,13 +44,14 @@ _KINDS: Final = {
     "video_embeds": "video",
     "video_url": "video",
 }
-_NESTING: Final = ("content", "output")  # the fields of messages and tool results that have parts
-_UNSTABLE: Final = "cache_control"  # Clients move it from turn to turn.
+# These fields of messages and tool results can contain nested content parts.
+_NESTING: Final = ("content", "output")
+_UNSTABLE: Final = "cache_control"  # This field is ignored, as clients move it between turns.
 
 
 @dataclass(frozen=True, slots=True)
 class Medium:
-    """`digest` is of its bytes, or of its URL."""
+    """Identifies one media item. `digest` hashes its content part, with the inline data or URL."""
 
     kind: str
     digest: bytes
@@ -59,8 +61,10 @@ Piece = str | Medium
 
 
 def pieces_of(content: Any) -> Iterator[Piece]:
-    """The texts and media of messages or their parts, in order. What is neither stands as its
-    JSON, so that equal conversations still begin alike."""
+    """Yields the texts and media items of messages or content parts, in order.
+
+    Anything else is yielded as JSON text, so that equal conversations still get equal prefixes.
+    """
     if isinstance(content, list):
         for part in content:
             yield from pieces_of(part)
@@ -80,7 +84,8 @@ def pieces_of(content: Any) -> Iterator[Piece]:
 
 def _kind_of(part: dict[str, Any]) -> str | None:
     source = part.get("source")
-    if isinstance(source, dict) and source.get("type") == "text":  # a document of plain text
+    # A plain-text document counts as text, not as media.
+    if isinstance(source, dict) and source.get("type") == "text":
         return None
     if part.get("type"):
         return _KINDS.get(str(part["type"]))
@@ -88,12 +93,12 @@ def _kind_of(part: dict[str, Any]) -> str | None:
 
 
 def text_of(pieces: Iterable[Piece]) -> str:
-    """The texts among them, a line each."""
+    """Joins the text pieces with newlines, and skips the media items."""
     return "\n".join(piece for piece in pieces if isinstance(piece, str))
 
 
 def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
-    """The messages up to the first medium, and the pieces from there on."""
+    """Splits a chat at its first media item into the messages before and the remaining pieces."""
     for number, message in enumerate(messages):
         pieces = list(pieces_of(message.get("content"))) if isinstance(message, dict) else []
         for at, piece in enumerate(pieces):
@@ -104,7 +109,7 @@ def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
 
 
 def estimate(pieces: Iterable[Piece], tokens_max: int) -> tuple[npt.NDArray[np.uint32], int]:
-    """At most so many tokens that stand for these pieces, and how many of them are of media."""
+    """Returns up to `tokens_max` placeholder tokens for `pieces`, and how many represent media."""
     packed, of_media = bytearray(), 0
     for piece in pieces:
         room = tokens_max - len(packed) // TOKEN_BYTES

@@ -1,4 +1,4 @@
-"""What the proxy can be told."""
+"""Defines and validates the options of `kvstore conductor serve`."""
 
 from __future__ import annotations
 
@@ -13,25 +13,30 @@ from kvstore.conductor.cost import CostModel
 from kvstore.config import parse_bytes, split_addresses
 from kvstore.errors import InvalidArgument
 
-ROLES: Final = ("engine", "prefill", "decode")  # the first does both
-DNS: Final = "dns+"  # before a URL: each address of its name is an engine
-LOCAL_TOKENS: Final = 256  # about as long as a few decode steps take
-BODY_MAX: Final = "64MiB"  # A body is held in memory and parsed at once, which stops all others.
-REMEMBERED_BLOCKS: Final = 1 << 20  # Each takes about 150 bytes.
+ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
+DNS: Final = "dns+"  # With this URL prefix, every address of the host name is a separate engine.
+LOCAL_TOKENS: Final = 256  # Prefilling this many tokens takes about as long as a few decode steps.
+# Request bodies are limited, because each is held in memory and parsing it blocks the event loop.
+BODY_MAX: Final = "64MiB"
+REMEMBERED_BLOCKS: Final = 1 << 20  # Each remembered block takes about 150 bytes.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServeOptions:
-    """Raises InvalidArgument.
+    """Configures the proxy. The constructor raises InvalidArgument for invalid options.
 
-    engines, prefill, decode: URLs of engines that do both, or one of the two. engines_file: more of
-    them, see `discovery`. master, master_ca: see `Holders`; without a master, what engines hold is
-    remembered from what they were sent. world_size: of engines that do not say theirs.
-    block_tokens: prompts are compared in steps of so many. router: empty: the best one,
-    kvcache_centric with a master, else cache_aware. admission, objectives, local_tokens: see
-    `ConductorOptions`. cost: where learning starts; with None no request is refused until times
-    have been observed. explain: is given each decision with its reasons, a line each. body_max: the
-    size of the largest request. remembered_blocks: the size of the routing memory.
+    - `engines`, `prefill` and `decode` are the URLs of colocated, prefill and decode engines.
+    - `engines_file` lists more engines, in the format that `discovery` describes.
+    - `master` and `master_ca` are passed to `Holders`. Without a master, cache contents are
+      inferred from the prompts that each engine was sent.
+    - `world_size` is the tensor-parallel size of engines that do not report one.
+    - `block_tokens` is the granularity of prefix matching.
+    - `router` defaults to kvcache_centric with a master, and to cache_aware without.
+    - `admission`, `objectives` and `local_tokens` are passed to `ConductorOptions`.
+    - `cost` is the initial cost model. Without it, nothing is rejected until times are measured.
+    - `explain` is called with one line for each decision.
+    - `body_max` limits the size of a request's body.
+    - `remembered_blocks` limits the size of the routing memory.
     """
 
     engines: tuple[str, ...] = ()
@@ -40,7 +45,7 @@ class ServeOptions:
     engines_file: Path | None = None
     master: str | None = None
     master_ca: Path | None = None
-    token_file: Path | None = None  # of the master's cluster
+    token_file: Path | None = None  # This file has the token for authenticating to the master.
     world_size: int = 1
     router: str = ""
     admission: str = "none"
@@ -54,7 +59,7 @@ class ServeOptions:
 
     @property
     def named(self) -> list[tuple[str, str]]:
-        """Role and URL of the engines that are given here."""
+        """Returns the (role, URL) pair of each engine, not counting those in `engines_file`."""
         given = zip(ROLES, (self.engines, self.prefill, self.decode), strict=True)
         return [(role, url) for role, urls in given for url in urls]
 
@@ -96,11 +101,11 @@ class ServeOptions:
 
 
 def check_engines(named: Sequence[tuple[str, str]]) -> None:
-    """Of roles and URLs. Raises InvalidArgument."""
+    """Raises InvalidArgument if any (role, URL) pair has an invalid or duplicate URL."""
     known = set()
     for _, given in named:
         url = given.removeprefix(DNS)
-        if "@" in url:  # without showing it
+        if "@" in url:  # The error omits the URL, because it may contain a password.
             raise InvalidArgument(
                 "an engine's URL has a name or a password (...@), which the log and the "
                 "metrics would show; leave it out, engines get each client's Authorization"
@@ -115,17 +120,17 @@ def check_engines(named: Sequence[tuple[str, str]]) -> None:
 
 
 def _is_address(url: str) -> bool:
-    """Of an engine: paths are appended to it."""
+    """Returns whether `url` is a valid HTTP base URL to which request paths can be appended."""
     try:
         parts = urlsplit(url)
         named = bool((parts.hostname or "").encode("idna")) and parts.port != 0
-    except ValueError:  # of the name or the port
+    except ValueError:  # The host name or the port is malformed.
         return False
     return parts.scheme in ("http", "https") and named and not set("?#") & set(url)
 
 
 def _place(url: str) -> tuple[str | None, int, str]:
-    """The same for each way to write an address."""
+    """Normalises a URL to (host, port, path), so that duplicates can be detected."""
     parts = urlsplit(url)
     port = parts.port or {"http": 80, "https": 443}[parts.scheme]
     return parts.hostname, port, parts.path.rstrip("/")

@@ -1,7 +1,7 @@
-"""Shows the scheduler the real engines as they are now, for one request at a time.
+"""Builds the scheduler's input for each request from the current state of the real engines.
 
-It decides which engines may prefill and which may decode, and holds each model's learned times.
-Threads: the event loop's.
+The planner selects the prefill and decode candidates, and owns each model's learned cost model. It
+runs on the event loop.
 """
 
 from __future__ import annotations
@@ -17,18 +17,19 @@ from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.learn import Learner
 from kvstore.conductor.options import ServeOptions
 
-HANDOVER_COOLDOWN_S: Final = 10.0  # between two tries of a prefill engine that hands no KV over
+# After a failed KV handover, that pair of prefill and decode engines is avoided for this long.
+HANDOVER_COOLDOWN_S: Final = 10.0
 
 
 class Planner:
-    """`learners` are by base model."""
+    """Builds an `Outlook` for each request. `learners` maps each base model to its cost learner."""
 
     def __init__(self, options: ServeOptions, objectives: Objectives, fleet: Fleet) -> None:
         self._options, self._objectives, self._fleet = options, objectives, fleet
         self.learners = defaultdict[str, Learner](lambda: Learner(options.cost))
 
     def outlook(self, context: RequestContext, now: float) -> Outlook | None:
-        """None if no engine is left for the request."""
+        """Returns the candidate engines and their state, or None if no engine is left to try."""
         prompt, size = context.prompt, self._options.block_tokens
         prefill, decode = self._pools(context, now)
         if not prefill:
@@ -40,9 +41,10 @@ class Planner:
             for each in engines
             if each.identity in prompt.held.beside
         }
-        if context.transfer_params is not None:  # Whichever engine decodes will find the prompt.
+        # The prefill has already saved the KV, so every decode engine can load the whole prompt.
+        if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Idle engines take what they can, or a cost model that errs would never be corrected.
+        # Idle engines skip admission control, or a pessimistic cost model would never be corrected.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         judged = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -61,8 +63,10 @@ class Planner:
         )
 
     def _pools(self, context: RequestContext, now: float) -> tuple[list[Engine], list[Engine]]:
-        """The engines that may compute the prompt, and those that may decode for them. Without
-        the latter, the former do both."""
+        """Returns the prefill candidates and the decode candidates for a request.
+
+        If the second list is empty, an engine from the first list runs both prefill and decode.
+        """
         left = self._fleet.untried(context.engines, context.failures.errors)
         retried = context.attempts > 0 and bool(context.failures.reached)
         decode = self._fleet.choose(left, avoid="prefill", retried=retried)
@@ -82,18 +86,23 @@ class Planner:
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
-        # A pair that hands no KV over computes a prompt twice, so it is seldom tried.
+        # Avoid pairs of engines whose KV handover just failed, as they compute each prompt twice.
         alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
     def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:
-        """Why even an idle engine would miss an objective; empty if it would not. Media do not
-        count here, since nothing is refused for good by their estimate."""
+        """Returns why a prompt would miss an objective even on an idle engine, or else "".
+
+        Media tokens are left out, because their estimate is too rough for a permanent rejection.
+        """
         tokens = len(prompt.tokens) - prompt.media_tokens
         return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
 
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
-        """It takes a cost model from the operator, and learned times that agree with it."""
+        """Returns why a prompt of this length can never meet the objectives, or else "".
+
+        The operator must have given a cost model, and the learned model must also predict a miss.
+        """
         given = self._options.cost
         if given is None or self._options.admission == "none":
             return ""

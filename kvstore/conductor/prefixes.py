@@ -1,4 +1,7 @@
-"""Which instances hold which blocks. Keys are whatever names a block with all before it."""
+"""Implements the routing memory, an index of which instances cache which blocks.
+
+A key can be any hashable value that identifies a block together with its whole prefix.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,11 @@ from collections.abc import Hashable, Sequence
 
 
 class Prefixes:
-    """For each key the set of its holders, as bits of one number: a match of a chain against all
-    instances is one pass over the chain. `keys_max`: beyond that the keys added longest ago are
-    forgotten; 0: no limit."""
+    """Maps each block key to a bitmask of the instances that cache the block.
+
+    One pass over a prompt's keys therefore matches it against all instances. Beyond `keys_max`
+    keys, the least recently added ones are dropped; 0 means no limit.
+    """
 
     def __init__(self, instances: int, keys_max: int = 0) -> None:
         self._all = (1 << instances) - 1
@@ -17,14 +22,14 @@ class Prefixes:
         self._holders: OrderedDict[Hashable, int] = OrderedDict()
 
     def grow(self) -> None:
-        """Makes room for one more instance."""
+        """Extends the index by one instance."""
         self._instances += 1
         self._all = (1 << self._instances) - 1
 
     def add(self, instance: int, keys: Sequence[Hashable]) -> None:
         """Records that this instance caches these blocks."""
         bit = 1 << instance
-        for key in reversed(keys):  # so that the head of a chain goes last
+        for key in reversed(keys):  # Adding in reverse makes LRU drop a suffix before its prefix.
             self._holders[key] = self._holders.get(key, 0) | bit
             self._holders.move_to_end(key)
         while self._keys_max and len(self._holders) > self._keys_max:
@@ -45,7 +50,7 @@ class Prefixes:
         self.remove(instance, [key for key, bits in self._holders.items() if bits >> instance & 1])
 
     def match(self, keys: Sequence[Hashable]) -> list[int]:
-        """The leading run of blocks that each instance holds."""
+        """Returns, for each instance, the length in blocks of the prefix that it caches."""
         runs = [0] * self._instances
         alive = self._all
         for depth, key in enumerate(keys):

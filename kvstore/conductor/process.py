@@ -1,7 +1,8 @@
-"""The proxy in a process of its own.
+"""Runs the proxy as a process, with graceful shutdown.
 
-listening ──signal──> waiting for answers, new requests are refused ──> stopped
-                      └─ a second signal, or drain_s: what is left is cut
+1. The proxy serves until it gets SIGTERM or SIGINT.
+2. The proxy then refuses new requests, and waits for the open responses to finish.
+3. After `drain_s` or a second signal, it aborts the remaining responses and stops.
 """
 
 from __future__ import annotations
@@ -23,15 +24,17 @@ from kvstore.daemon.metrics import serving
 from kvstore.errors import CannotListen
 
 TICK_S: Final = 0.1
-TOLD_S: Final = 10.0  # between two lines that say how many answers are waited for
-CUT_S: Final = 0.5  # for answers that are cut
+TOLD_S: Final = 10.0  # While draining, the open responses are logged at this interval.
+CUT_S: Final = 0.5  # Responses that outlast the drain are aborted after this long.
 
 
 def run_conductor(
     options: ServeOptions, *, listen: str, metrics: str | None, drain_s: float, err: TextIO
 ) -> None:
-    """Serves until SIGTERM or SIGINT, then for `drain_s` at most until all answers are whole.
-    Raises InvalidArgument and CannotListen."""
+    """Serves until SIGTERM or SIGINT, then waits up to `drain_s` for open responses to finish.
+
+    Raises InvalidArgument or CannotListen if the proxy cannot start.
+    """
     parse_seconds(drain_s, "drain_s", zero=True)
     split_address(listen, "listen")
     _allow_connections()
@@ -49,7 +52,7 @@ async def _run(
     runner = web.AppRunner(
         proxy.app,
         access_log=None,
-        handler_cancellation=True,  # an engine does not compute for who has left
+        handler_cancellation=True,  # A client's disconnect also cancels the engine's work.
         shutdown_timeout=CUT_S,
     )
     with serving(metrics, proxy.figures, log=log) as page:
@@ -76,7 +79,7 @@ async def _run(
 
 
 async def _drain(proxy: Proxy, signals: asyncio.Queue[int], drain_s: float, log: Log) -> int:
-    """Waits for answers on their way; how many are left."""
+    """Refuses new requests and waits for the open ones. Returns how many are still unfinished."""
     proxy.closing = True
     loop = asyncio.get_running_loop()
     begun_s, told_s = loop.time(), -TOLD_S
@@ -94,13 +97,16 @@ async def _drain(proxy: Proxy, signals: asyncio.Queue[int], drain_s: float, log:
 
 
 def _is_ours(record: logging.LogRecord) -> bool:
-    """Not so what is no HTTP: who sent that is told, and could fill the log."""
+    """Filters out aiohttp's log records about malformed HTTP requests.
+
+    The sender already gets an error response, and could otherwise flood the log.
+    """
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | web.RequestPayloadError)
 
 
 def _allow_connections() -> None:
-    """Each request takes two descriptors or more, and the usual limit is 1024."""
+    """Raises the file descriptor limit, usually 1024, because each request needs two or more."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,4 +1,4 @@
-"""Reads what the scheduler must know of a request: its tokens, their keys, and who holds them."""
+"""Tokenises a request's prompt, computes its block keys, and looks up where they are stored."""
 
 from __future__ import annotations
 
@@ -34,27 +34,29 @@ from kvstore.keys import make_keys
 from kvstore.spec import BlockSpec
 from kvstore.types import KEY_BYTES
 
-PROMPT_BYTES_MAX: Final = 4 << 20  # of text, which is more than models read
-TOKENIZERS_MAX: Final = 2  # Engines that may be late with one prompt, which may be the reason.
-MEMORY_SHARES: Final = 8  # One prompt takes at most one such share of the routing memory.
+# Longer text is not sent to an engine for tokenising, as it exceeds the context of usual models.
+PROMPT_BYTES_MAX: Final = 4 << 20
+# Tokenising stops after this many engines time out, because the prompt itself may be the cause.
+TOKENIZERS_MAX: Final = 2
+MEMORY_SHARES: Final = 8  # One prompt may fill at most 1/MEMORY_SHARES of the prefix index.
 
 
 class PromptReader:
-    """`holders` is set once there is a master to ask."""
+    """Turns request bodies into `ParsedPrompt`s. The proxy sets `holders` if there is a master."""
 
     def __init__(self, fleet: Fleet, relay: Relay, options: ServeOptions) -> None:
         self._fleet, self._relay = fleet, relay
         self._spec = BlockSpec("proxy", block_tokens=options.block_tokens, block_bytes=None)
         self._keys_max = max(1, options.remembered_blocks // MEMORY_SHARES)
-        self._turns = count()  # Engines tokenise in turn.
+        self._turns = count()  # Tokenising is spread over the engines round-robin.
         self.holders: Holders | None = None
 
     async def read(
         self, request: web.Request, body: Body, engines: Sequence[Engine], failures: FailedAttempts
     ) -> ParsedPrompt:
-        """Raises ValueError and RecursionError."""
+        """Parses a request's prompt. Raises ValueError or RecursionError for a malformed body."""
         head, tail = to_tokenize(request.path, body)
-        # An engine that renders a whole request would fetch its media.
+        # Requests with media skip the /render route, because the engine would fetch the media.
         renders = request.path in DIALECTS and not tail and not body.get("previous_response_id")
         original = Original(request.path, json.dumps(body).encode()) if renders else None
         counted = await self._tokenize(request, head, original, engines, failures)
@@ -71,7 +73,7 @@ class PromptReader:
         adapted = next(filter(None, (each.adapter_of(model) for each in engines)), "")
         listed = any(model in (each.models or ()) for each in engines)
         held = Held()
-        # An engine makes the keys of salts and adapters in its own way.
+        # With a cache salt or a LoRA adapter, only the engine can compute the store's keys.
         if self.holders is not None and counted and not salt and not adapted:
             held = await self.holders.find([each.identity for each in engines], counted)
         return ParsedPrompt(
@@ -93,7 +95,7 @@ class PromptReader:
         engines: Sequence[Engine],
         failures: FailedAttempts,
     ) -> list[int] | None:
-        """Returns the tokens of a prompt without media, or None if no engine gives them."""
+        """Returns the token ids of a prompt without media, or None if no engine tokenises it."""
         if isinstance(prompt := head.get("prompt"), list):
             return prompt
         text = json.dumps(head, ensure_ascii=False).encode(errors="replace")
@@ -122,6 +124,6 @@ class PromptReader:
                 if tokens is not None:
                     return tokens
                 trouble = f"{engine.url} does not tokenise"
-                break  # The next one would hardly do better.
+                break  # Other engines would most likely reject the prompt too.
         self._relay.explain(f"{trouble}: the text's own bytes stand for its tokens")
         return None

@@ -1,11 +1,10 @@
-"""The work at one real engine, as far as it can be seen, and the times that it teaches.
+"""Estimates the queue of one real engine, and collects timing samples for the cost model.
 
-Life of a flight: add() → first_token() → streamed(), again and again → ended().
+The caller reports each request through `add`, `first_token`, `streamed` (repeatedly) and `ended`.
 
-An engine computes several prompts in one step, so their first tokens come together. Such a burst is
-one sample: the sum of its prompts, and the time since the burst before it.
-
-Threads: one at a time.
+An engine prefills several prompts in one step, so their first tokens arrive in a burst. Each burst
+is one sample, made of the sum of its prompts and the time since the previous burst. The classes are
+not thread-safe.
 """
 
 from __future__ import annotations
@@ -16,29 +15,32 @@ from typing import Final
 from kvstore.conductor.cost import CostModel
 from kvstore.conductor.learn import Learner, prefill_terms
 
-LATE_S: Final = 30.0  # a first token that is later than that, and than
-LATE_TIMES: Final = 10.0  # so many times what was expected, will hardly come
-BURST: Final = 0.05  # of a burst's time: first tokens that are closer belong to it
-STEPS: Final = 16  # tokens of a stream that make one sample of the time between them
+LATE_S: Final = 30.0  # A first token is never considered overdue before this many seconds.
+LATE_TIMES: Final = 10.0  # An overdue first token must also exceed its prediction by this factor.
+# First tokens belong to one prefill batch if their gap is below this share of the batch's time.
+BURST: Final = 0.05
+STEPS: Final = 16  # Each TBT sample is averaged over at least this many streamed tokens.
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Flight:
-    """A request at an engine, with what was expected of it. Counts are of tokens."""
+    """Tracks one in-flight request at an engine. `tokens`, `cached` and `copied` count tokens."""
 
     learner: Learner
     tokens: int
     cached: int
     copied: int = 0
     sent_s: float
-    due_s: float  # its first token
-    timed: bool  # else nobody sees when its first token comes
-    handed: bool = False  # another engine has computed its prompt
-    has_media: bool = False  # Its tokens are an estimate, and fetching may take any time.
+    due_s: float  # The first token is predicted to arrive at this time.
+    timed: bool  # A request is timed if its first token is observable, as with streaming.
+    handed: bool = False  # `handed` is True if another engine has run the request's prefill.
+    # Requests with media give no prefill samples, as their length and fetch time are unknown.
+    has_media: bool = False
     first_s: float | None = None
-    generated: int | None = None  # if its answer is whole, and counts them
-    alone: bool = True  # the engine had no other request meanwhile
-    steps: int = 0  # since `stepped_s`
+    # The output token count is known only for a non-streamed response that reports its usage.
+    generated: int | None = None
+    alone: bool = True  # `alone` stays True while no other request overlaps this one at the engine.
+    steps: int = 0  # This many tokens have been streamed since `stepped_s`.
     stepped_s: float = 0.0
 
 
@@ -50,17 +52,19 @@ class _Burst:
 
 
 class Queue:
-    """Of one engine."""
+    """Tracks the in-flight requests of one engine."""
 
     def __init__(self) -> None:
         self.flights: dict[Flight, None] = {}
-        self.others_running = self.others_waiting = 0  # requests that did not come by this way
-        self._last_s = 0.0  # when a prompt was done
-        self._unseen_s = -1.0  # when there last was work whose end is not seen
+        # Other clients' requests reach the engine without going through this conductor.
+        self.others_running = self.others_waiting = 0
+        self._last_s = 0.0  # The most recent prefill finished at this time.
+        # The engine may have done unobserved work until this time, which invalidates samples.
+        self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
     def add(self, flight: Flight) -> None:
-        """It is sent."""
+        """Records that a request has been sent to the engine."""
         for other in self.flights:
             other.alone = flight.alone = False
         self.flights[flight] = None
@@ -68,13 +72,16 @@ class Queue:
             self._unseen_s = max(self._unseen_s, flight.due_s)
 
     def report(self, running: int, waiting: int, ours: int) -> None:
-        """What the engine says of itself, while `ours` of these came by this way."""
+        """Derives other clients' load from the engine's request counts.
+
+        `ours` is how many of the running and waiting requests this conductor has sent.
+        """
         others = max(0, running + waiting - ours)
         self.others_waiting = min(waiting, others)
         self.others_running = others - self.others_waiting
 
     def first_token(self, now: float, flight: Flight) -> None:
-        """The first bytes of its answer have come."""
+        """Records the arrival of a request's first token, and samples its latency if possible."""
         flight.first_s = flight.stepped_s = now
         if not flight.timed:
             return
@@ -90,13 +97,13 @@ class Queue:
             self._burst = _Burst(flight.learner, max(sent_s, self._last_s))
         self._burst.terms.append(prefill_terms(flight.tokens, flight.cached, flight.copied))
         self._last_s = now
-        if flight.has_media:  # The burst is no sample then.
+        if flight.has_media:  # Fetching media distorts the timing, so discard this batch's sample.
             self._unseen_s = max(self._unseen_s, now)
         if not self._waiting(now):
             self._close_burst()
 
     def streamed(self, now: float, flight: Flight, tokens: int) -> None:
-        """More of its answer has come."""
+        """Records that `tokens` more tokens of a response have arrived, and samples the TBT."""
         flight.steps += tokens
         if flight.timed and flight.steps >= STEPS:
             terms = [1, len(self.flights) + self.others_running, self._contexts()]
@@ -104,12 +111,14 @@ class Queue:
             flight.steps, flight.stepped_s = 0, now
 
     def ended(self, now: float, flight: Flight) -> None:
-        """Nothing more comes."""
+        """Removes a finished or failed request, and samples its duration if possible."""
         del self.flights[flight]
         if flight.first_s is None:
-            self._unseen_s = max(self._unseen_s, now)  # a part of its prompt may be computed
+            # The engine may have spent an unknown time on the prompt of the aborted request.
+            self._unseen_s = max(self._unseen_s, now)
         elif flight.timed:
-            if flight.steps or flight.stepped_s > flight.first_s:  # else it did not decode
+            # A request that ended with its first token has no decode time to sample.
+            if flight.steps or flight.stepped_s > flight.first_s:
                 flight.learner.decoded(now - flight.first_s)
         elif (
             flight.generated
@@ -120,15 +129,17 @@ class Queue:
             flight.learner.prefilled(terms, now - flight.sent_s)
 
     def resumed(self, now: float) -> None:
-        """The engine has slept until now. That time is no sample, and makes no token overdue."""
+        """Restarts the timers when the engine wakes, so that sleep does not count as latency."""
         for flight in self.flights:
             flight.alone, flight.steps, flight.stepped_s = False, 0, now
         self._last_s, self._unseen_s, self._burst = now, max(self._unseen_s, now), None
 
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
-        """Until it would begin with another prompt: those that wait, less what was done of
-        them. If they should be done and are not, the engine is slower by so much.
-        `usual_s`: what a prompt of another client takes."""
+        """Predicts how long a new prompt would wait before the engine starts on it.
+
+        The wait includes the remaining time of the queued prefills. If they are already late, their
+        delay is used instead. `usual_s` is the assumed prefill time of another client's prompt.
+        """
         requests = len(self.flights) + self.others_running
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)
         if waiting := self._waiting(now):
@@ -137,7 +148,7 @@ class Queue:
         return queue_s + self.others_waiting * usual_s
 
     def overdue(self, now: float) -> bool:
-        """Whether a first token is so late that it will hardly come."""
+        """Returns whether a first token is so late that the engine has probably stalled."""
         timed = (each for each in self.flights if each.timed and not each.has_media)
         first = next((each for each in timed if each.first_s is None), None)
         if first is None:
@@ -152,7 +163,7 @@ class Queue:
             burst.learner.prefilled(terms, self._last_s - burst.began_s)
 
     def _waiting(self, now: float) -> list[Flight]:
-        """Those whose prompt is not computed yet, as far as can be seen."""
+        """Returns the requests whose prefill is known or predicted to be unfinished."""
         return [
             flight
             for flight in self.flights

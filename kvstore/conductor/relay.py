@@ -1,7 +1,7 @@
-"""A client's request on its way to an engine, and the answer on its way back.
+"""Forwards a client's request to an engine, and streams the response back.
 
-Until the first byte of an answer has come, an engine that fails can be replaced, and the client
-does not notice. Threads: the event loop's.
+Until the first response byte arrives, a request can fail over without the client noticing. All code
+runs on the event loop.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.health import Event
 from kvstore.daemon.log import Log
 
-NUMBER: Final = ContextVar("NUMBER", default=0)  # of the request that is being answered
-# What a failed attempt shows of the engine. The other kinds may not be its fault.
+# The current request's sequence number labels its lines in the `--explain` output.
+NUMBER: Final = ContextVar("NUMBER", default=0)
+# Only these failures change an engine's health at once, because the others may not be its fault.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -32,7 +33,7 @@ OnPiece = Callable[[bytes], bytes]
 
 
 class Relay:
-    """`explain` is given a line for each thing that happens to a request."""
+    """Forwards requests and records their failures. `explain` receives the `--explain` lines."""
 
     def __init__(
         self, fleet: Fleet, figures: Figures, log: Log, explain: Callable[[str], None] | None
@@ -42,8 +43,10 @@ class Relay:
     async def fetch(
         self, request: web.Request, body: bytes, engine: Engine, *, recall_for: str | None
     ) -> Page:
-        """An answer that the client does not get as it is. `recall_for` is as in `Endpoint.begin`.
-        Raises EngineFailed."""
+        """Sends a request, and returns the complete response without forwarding it to the client.
+
+        `recall_for` is passed to `Endpoint.begin`. Raises EngineFailed.
+        """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
             whole = await engine.endpoint.rest(upstream, first)
@@ -61,9 +64,11 @@ class Relay:
         *,
         recall_for: str | None,
     ) -> web.StreamResponse:
-        """Streams one engine's answer with further `headers`. Unless it is an error, `on_piece` is
-        given each piece and at last an empty one, and returns what the client gets. Raises
-        EngineFailed if nothing of the answer has come."""
+        """Sends a request, and streams the response to the client with `headers` added.
+
+        `on_piece` transforms each chunk of a successful response, and is called with b"" at the
+        end. Raises EngineFailed only if nothing has been sent to the client.
+        """
         async with AsyncExitStack() as stack:
             upstream, first = await engine.endpoint.begin(stack, request, body, recall_for)
             answer = web.StreamResponse(
@@ -71,14 +76,14 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            elif body:  # Otherwise nothing was computed.
+            elif body:  # A request without a body does not show that the engine can generate.
                 engine.health.count_answer()
                 self._blame(failures)
             await self._stream(request, answer, engine, upstream, first, on_piece)
             return answer
 
     def _blame(self, failures: FailedAttempts) -> None:
-        """The request has been answered, so its earlier failures were the engines' fault."""
+        """Counts a request's earlier failures against their engines, now that it has succeeded."""
         for engine in failures.reached:
             if engine.health.count_strike():
                 self._fleet.observe(engine, Event.FAILED, str(failures.errors[engine]))
@@ -92,9 +97,9 @@ class Relay:
         piece: bytes,
         on_piece: OnPiece,
     ) -> None:
-        """If the client leaves, the engine's work ends too."""
+        """Copies the engine's response to the client until it ends or either side disconnects."""
         try:
-            with suppress(OSError, ClientError):  # The client has left.
+            with suppress(OSError, ClientError):  # These errors mean that the client disconnected.
                 await answer.prepare(request)
                 while piece:
                     await answer.write(on_piece(piece))
@@ -102,7 +107,7 @@ class Relay:
                 engine.done += 1
                 await answer.write_eof(on_piece(b""))
         except EngineFailed as error:
-            # The client has a part of the answer, and must see that it is not whole.
+            # The connection is aborted, so that the client can tell that the response is truncated.
             self._figures.counts["failed"] += 1
             engine.failed += 1
             self._fleet.observe(engine, Event.NO_ANSWER)
@@ -111,7 +116,7 @@ class Relay:
                 request.transport.abort()
 
     def record_failure(self, failures: FailedAttempts, engine: Engine, error: EngineFailed) -> None:
-        """An attempt has ended without an answer."""
+        """Records a failed attempt in the request's history and in the engine's health."""
         failures.add(engine, error)
         engine.failed += error.kind is not Failure.SHORTAGE
         self.explain(f"{engine.url} failed: {error}")
@@ -121,25 +126,26 @@ class Relay:
             self._fleet.observe(engine, EVENTS[error.kind])
 
     def give_up(self, request: web.Request, failures: FailedAttempts) -> web.Response:
-        """The client's answer when no engine is left."""
+        """Returns the error response for a request that has run out of engines or retries."""
         self._figures.counts["failed"] += 1
         answer = _last_word(failures)
         if failures.exhausted:
-            answer.headers["x-should-retry"] = "false"  # OpenAI's clients would send it twice more.
+            # Without this header, OpenAI's clients would retry the request twice.
+            answer.headers["x-should-retry"] = "false"
             reasons = [f"{engine.url}: {error}" for engine, error in failures.errors.items()]
             fields = {"client": request.remote, "path": request.path, "failed": "; ".join(reasons)}
             self._log.write("warning", "request given up, as engines fail with it", fields)
         return answer
 
     def explain(self, line: str) -> None:
-        """Prints a line about the current request, if that is wanted."""
+        """Prints a line about the current request if `--explain` is on."""
         if self._explain is not None:
-            with suppress(BrokenPipeError):  # Nobody reads it any more, and requests go on.
+            with suppress(BrokenPipeError):  # A closed output pipe must not fail requests.
                 self._explain(f"#{NUMBER.get()}: {line}")
 
 
 def _last_word(failures: FailedAttempts) -> web.Response:
-    """What an engine said last, or else the conductor's own words."""
+    """Returns the last relevant error response from an engine, or else builds a 502 or 503."""
     errors, reached = list(failures.errors.values()), len(failures.reached)
     for error in reversed(errors):
         if error.answer is not None and (error.reached or not failures.exhausted):
@@ -154,14 +160,14 @@ def _last_word(failures: FailedAttempts) -> web.Response:
 
 
 def shared_headers(page: Page) -> Headers:
-    """One engine's headers, such as those for browsers, for an answer that is made from all."""
+    """Returns one engine's headers, such as CORS, to use in a merged response."""
     return [each for each in page.headers if each[0].lower() not in ("content-type", "etag")]
 
 
 def error_answer(
     status: int, message: str, headers: dict[str, str] | None = None, **fields: Any
 ) -> web.Response:
-    """An error as OpenAI's API has them, with further `fields` beside it."""
+    """Returns an error response in OpenAI's format, with `fields` added at the top level."""
     kind = "invalid_request_error" if status in (400, 413) else "server_error"
     body = {"error": {"message": message, "type": kind, "param": None, "code": status}}
     return web.json_response(body | fields, status=status, headers=headers)

@@ -1,5 +1,8 @@
-"""Where a prompt is computed. The paper's Algorithm 1 (arXiv:2407.00079), and what it is measured
-against. Policies look and choose; whoever asks carries it out."""
+"""Routing policies choose the instance that prefills a prompt.
+
+kvcache_centric is Algorithm 1 of the Mooncake paper (arXiv:2407.00079), and the other policies are
+its baselines. A policy only returns a route, which the caller carries out.
+"""
 
 from __future__ import annotations
 
@@ -10,40 +13,42 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-BALANCING_THRESHOLD: Final = 2.0  # see `route`; from 1 to 8 results differ by some percent
+# A prefix is copied if another instance's match is longer than the local one by over this factor.
+# Balancing thresholds from 1 to 8 change the results by only a few percent.
+BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A prefill instance at this moment."""
+    """Describes the current state of a prefill instance."""
 
-    queue_s: float  # until it would begin
-    own_blocks: int  # leading blocks of the prompt that it holds
-    sending_s: float = 0.0  # until its link is free to send
+    queue_s: float  # A new prompt would wait this long for its prefill to start.
+    own_blocks: int  # The instance caches this many blocks of the prompt's prefix.
+    sending_s: float = 0.0  # The instance's outgoing link stays busy for this long.
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """What was chosen, and why: the time to the first token that was expected of it."""
+    """Describes how one instance would prefill a prompt, and the predicted TTFT."""
 
     instance: int
-    cached_blocks: int  # once what is copied has come
-    source: int | None  # who sends the blocks that are missing here
+    cached_blocks: int  # The cached blocks include those that are copied from `source`.
+    source: int | None  # This instance sends the missing blocks; None means that nothing is copied.
     ttft_s: float
-    prefill_s: float  # of it
-    copied_blocks: int = 0  # of the cached ones
+    prefill_s: float  # The prefill takes this much of `ttft_s`.
+    copied_blocks: int = 0  # This many of `cached_blocks` must first be copied from `source`.
 
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """What a router must know of a request."""
+    """Holds a prompt's length and the block size, both in tokens."""
 
     tokens: int
     block_tokens: int
 
     def prefill(self, cost: CostModel, cached_blocks: int) -> float:
-        """Seconds, if so many of its blocks are cached."""
+        """Returns the prefill time in seconds if the first `cached_blocks` blocks are cached."""
         return cost.prefill(self.tokens, min(cached_blocks * self.block_tokens, self.tokens))
 
 
@@ -56,7 +61,7 @@ def route(
     balancing_threshold: float = BALANCING_THRESHOLD,
     rng: random.Random,
 ) -> Route:
-    """Chooses an instance. `balancing_threshold`: see `expect`."""
+    """Returns the route that the policy `router` picks. `expect` explains `balancing_threshold`."""
     if router == "random":
         chosen = rng.randrange(len(candidates))
         return _local(prompt, candidates, cost, chosen)
@@ -74,8 +79,11 @@ def expect(
     cost: CostModel,
     balancing_threshold: float = BALANCING_THRESHOLD,
 ) -> list[Route]:
-    """What each instance would do with it. `balancing_threshold`: one that holds less than the best
-    one by more than this factor gets the blocks copied; so hot blocks spread."""
+    """Returns the predicted route for each candidate.
+
+    Under kvcache_centric, a candidate copies the longest cached prefix if that is more than
+    `balancing_threshold` times as long as its own. These copies spread hot blocks.
+    """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)
     return [_local(prompt, candidates, cost, i) for i in range(len(candidates))]
@@ -84,7 +92,7 @@ def expect(
 def _local(
     prompt: Prompt, candidates: Sequence[Candidate], cost: CostModel, instance: int
 ) -> Route:
-    """With what the instance has itself."""
+    """Returns the route on which an instance uses only its own cached blocks."""
     candidate = candidates[instance]
     prefill_s = prompt.prefill(cost, candidate.own_blocks)
     return Route(instance, candidate.own_blocks, None, candidate.queue_s + prefill_s, prefill_s)
@@ -93,7 +101,10 @@ def _local(
 def _kvcache_centric(
     prompt: Prompt, candidates: Sequence[Candidate], cost: CostModel, threshold: float
 ) -> list[Route]:
-    """Algorithm 1. None holds anything: nothing to copy. Some do, this one not: copied."""
+    """Returns each candidate's route under Mooncake's Algorithm 1.
+
+    A candidate without any cached blocks always copies the prefix if another candidate has one.
+    """
     best = max(candidate.own_blocks for candidate in candidates)
     holder = next(i for i, each in enumerate(candidates) if each.own_blocks == best)
     best_prefill_s = prompt.prefill(cost, best)

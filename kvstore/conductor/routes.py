@@ -1,7 +1,7 @@
-"""The routes of vLLM and SGLang, by where their requests belong.
+"""Classifies the HTTP routes of vLLM and SGLang by the engines that should receive them.
 
-A route that is not named here may generate, so it goes to an engine that decodes.
-tests/engines/engine_routes.py lists the POST routes for which that is right.
+An unlisted route might generate tokens, so it goes to an engine that decodes.
+tests/engines/engine_routes.py lists the POST routes for which this default is intended.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import Final
 RESPONSES: Final = "/v1/responses"
 MESSAGES: Final = "/v1/messages"
 
-# The conductor reads their prompts, routes them by cache, and can disaggregate them.
+# Requests to these routes get cache-aware routing, and can be disaggregated.
 SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
 
-# They are all prefill, and would hold up an engine that decodes.
+# The following routes run only a prefill, which would stall the streams of a decode engine.
 PREFILL_ONLY: Final = (
     "/classify",
     "/encode",
@@ -34,15 +34,15 @@ PREFILL_ONLY: Final = (
 
 CACHE_RESETS: Final = ("/flush_cache", "/reset_prefix_cache")
 
-# They change an engine's state, so they go to all engines. These are aiohttp's patterns.
+# The following routes (aiohttp patterns) change an engine's state, so they go to all engines.
 BROADCAST: Final = (
-    # caches
+    # The following routes clear or configure caches.
     *CACHE_RESETS,
     "/hicache/storage-backend",
     "/hicache/storage-backend/clear",
     "/reset_encoder_cache",
     "/reset_mm_cache",
-    # adapters
+    # The following routes load and unload LoRA adapters.
     "/adapters",
     "/adapters/{name}",
     "/load_lora_adapter",
@@ -50,7 +50,7 @@ BROADCAST: Final = (
     "/unload_lora_adapter",
     "/v1/load_lora_adapter",
     "/v1/unload_lora_adapter",
-    # sleep and pause
+    # The following routes abort requests, or suspend and resume the engine.
     "/abort_request",
     "/abort_requests",
     "/checkpoint/prepare",
@@ -65,7 +65,7 @@ BROADCAST: Final = (
     "/resume_memory_occupation",
     "/sleep",
     "/wake_up",
-    # weights
+    # The following routes update or check the model's weights.
     "/begin_weight_update",
     "/destroy_weights_update_group",
     "/end_weight_update",
@@ -86,7 +86,7 @@ BROADCAST: Final = (
     "/update_weights_from_tensor",
     "/weight_checker",
     "/weights_checker",
-    # settings and diagnosis
+    # The following routes change settings or control diagnostics.
     "/add_external_corpus",
     "/collective_rpc",
     "/configure_logging",

@@ -1,7 +1,7 @@
-"""Measured times from a CSV file, as people and spreadsheets save it.
+"""Reads timing samples from a CSV file, in the dialects that people and spreadsheets write.
 
-The header is the first row that names all columns; it also decides the separator. The decimal mark
-is decided for the whole file, by the numbers that can be read in only one way.
+The header is the first row that names all required columns, and it determines the separator. One
+decimal mark applies to the whole file, and is inferred from the unambiguous numbers.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from kvstore.text import plain_name, read_text
 SAMPLES_MIN: Final = 10
 _NUMBER_MAX: Final = 1 << 53
 _SEPARATORS: Final = ",;\t| "
-_EITHER_WAY: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")  # 1.024 may be a thousand and 24
-_NUMBERS: Final = {  # by decimal mark; the other mark, a space or a few more group the thousands
+# This pattern matches ambiguous numbers such as 1.024, whose dot could be a thousands separator.
+_EITHER_WAY: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")
+# `_NUMBERS` maps each decimal mark to a pattern for numbers, with optional thousands separators.
+_NUMBERS: Final = {
     mark: re.compile(
         rf"[+-]?(?=[{mark}]?\d)(?:\d*|[1-9]\d{{0,2}}(?:[{group}_'\u2019\s]\d{{3}})+)"
         rf"(?:[{mark}]\d*)?(?:[eE][+-]?\d+)?"
@@ -37,7 +39,7 @@ _NUMBERS: Final = {  # by decimal mark; the other mark, a space or a few more gr
 class _Cell:
     file: Path
     line: int
-    column: int  # from 1
+    column: int  # Columns are numbered from 1.
     name: str
     text: str
 
@@ -47,11 +49,12 @@ class _Cell:
 
 
 def read_samples(file: Path, columns: Sequence[str]) -> npt.NDArray[np.float64]:
-    """A row for each sample, with these columns; the last is in seconds. Others are ignored.
+    """Returns one row per sample with the given `columns`, of which the last must be the seconds.
 
-    Raises InvalidArgument with the line, the column and the cause.
+    Other columns are ignored. Raises InvalidArgument with the line, the column and the cause.
     """
-    lines = read_text(file, errors="replace").split("\n")  # a title may be in any encoding
+    # Decoding errors are tolerated, because a title above the header may be in any encoding.
+    lines = read_text(file, errors="replace").split("\n")
     separator, header = _find_header(file, lines, columns)
     rows = list(_cells(file, lines, separator, header, columns))
     if separator == ",":
@@ -78,12 +81,12 @@ def _split(text: Iterable[str], separator: str) -> Any:
 def _first_row(lines: list[str], separator: str) -> list[str]:
     try:
         return [cell.strip() for cell in next(_split(lines, separator), [])]
-    except csv.Error:  # binary data, or an endless cell
+    except csv.Error:  # The line has binary data or an oversized cell.
         return []
 
 
 def _names(lines: list[str], index: int, separator: str) -> list[str]:
-    """That line as a header. It may begin with `#`, and a quoted name may have line breaks."""
+    """Parses line `index` as a header, which may start with `#` or have quoted line breaks."""
     text = [lines[index].lstrip("#\ufeff "), *lines[index + 1 : index + 4]]
     names = [plain_name(cell) for cell in _first_row(text, separator)]
     while names and not names[-1]:
@@ -92,7 +95,7 @@ def _names(lines: list[str], index: int, separator: str) -> list[str]:
 
 
 def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[str, int]:
-    """The separator, and the index of the header's line. A comment counts if no other line does."""
+    """Returns the separator and the header's line index. A `#` header is the last resort."""
     nearest, missing, commented = 0, list(columns), None
     for index, line in enumerate(lines):
         for separator in _SEPARATORS if re.search("[a-zA-Z]{4}", line) else "":
@@ -113,7 +116,7 @@ def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[
 def _cells(
     file: Path, lines: list[str], separator: str, header: int, columns: Sequence[str]
 ) -> Iterator[list[_Cell]]:
-    """The wanted cells of each sample."""
+    """Yields the cells of the requested `columns` for each sample row."""
     names = _names(lines, header, separator)
     for name in columns:
         if names.count(name) > 1:
@@ -126,7 +129,7 @@ def _cells(
         return all(_readings(row[at]) for at in places.values())
 
     def is_remark(index: int) -> bool:
-        """A comment, or the header of a file that was appended."""
+        """Returns whether a line is a comment, or a repeated header in concatenated files."""
         if lines[index].startswith("#"):
             return not is_sample(lines[index])
         return _names(lines, index, separator) == names
@@ -148,7 +151,7 @@ def _cells(
 
 
 def _check_length(place: _Cell, row: list[str], names: list[str], separator: str) -> None:
-    """A separator inside a number moves the cells after it."""
+    """Rejects a row that has extra cells because an unquoted number contains the separator."""
     if separator in ", " and len(row) > len(names) and row[len(names)].isdigit():
         raise replace(place, column=len(names) + 1, name="unnamed").refuse(
             f"the row has more cells than the header's {len(names)}; put a number with a decimal "
@@ -157,7 +160,10 @@ def _check_length(place: _Cell, row: list[str], names: list[str], separator: str
 
 
 def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
-    """Unquoted decimal commas before an optional column look like whole seconds and a number."""
+    """Rejects a file whose seconds seem to be split by an unquoted decimal comma.
+
+    If an optional column follows the seconds, `1,25` would otherwise be read as 1 second.
+    """
     after = [_first_row([lines[cell.line - 1]], ",")[cell.column :][:1] for cell in seconds]
     pairs = [(cell.text, *more) for cell, more in zip(seconds, after, strict=True) if more]
     if pairs and len(pairs) == len(seconds) and all(a.isdigit() and b.isdigit() for a, b in pairs):
@@ -168,7 +174,7 @@ def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
 
 
 def _readings(text: str) -> list[str]:
-    """The decimal marks with which the text is a number."""
+    """Returns the decimal marks ("." or ",") with which `text` parses as a number."""
     return [mark for mark, form in _NUMBERS.items() if form.fullmatch(text)]
 
 
@@ -178,7 +184,8 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
         for cell in row:
             if len(readings := _readings(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
-        if _EITHER_WAY.fullmatch(row[-1].text):  # no sample takes a thousand seconds
+        # No sample takes 1000 seconds, so a mark in the seconds column must be the decimal mark.
+        if _EITHER_WAY.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
         first, second = proofs.values()
@@ -189,7 +196,8 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     mark = next(iter(proofs), "." if separator == "," else "")
     for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
         whole, fraction = cell.text[:-4], cell.text[-3:]
-        if not mark or (cell.text[-4] == mark and fraction != "000"):  # counts are mostly whole
+        # Counts are usually integers, so a count such as 1.024 was probably meant as 1024.
+        if not mark or (cell.text[-4] == mark and fraction != "000"):
             raise cell.refuse(
                 f"{cell.text} is ambiguous; write {whole}{fraction} or "
                 f"{whole}{mark or '.'}{fraction}0"

@@ -1,6 +1,6 @@
-"""Parses an engine's pages: its metrics, its models, and whether it sleeps. Pure values.
+"""Parses an engine's metrics, model list and sleep status, without any I/O.
 
-A page that is missing, or has another form, gives the defaults.
+A missing or malformed page yields default values instead of an error.
 """
 
 from __future__ import annotations
@@ -25,18 +25,20 @@ _WANTED: Final = tuple(
     for name in (IDENTITY, SPLITS, SLEEP_STATE, STARTED, *RUNNING, *WAITING, *GENERATED)
     for end in (b"{", b" ")
 )
-SLEEP_PAGES: Final = ("/is_sleeping", "/is_paused")  # Each answers {"its name": true or false}.
+# Each of these routes returns a JSON object such as {"is_sleeping": true}.
+SLEEP_PAGES: Final = ("/is_sleeping", "/is_paused")
 SHARDS_MAX: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Where an engine's blocks are, and how their keys are made.
+    """Describes where an engine stores its blocks, and how their keys are computed.
 
-    namespace: its id. node: the address of its node, if it was given one; else that is any node on
-    its `host`. groups: number, tokens of a block and shards of each KV group, the primary first;
-    empty if it has one plain group. other_splits: the namespaces of other splits into pipeline
-    stages, from which it loads too.
+    - `namespace` is the id of the engine's namespace.
+    - `node` is the address of the engine's node. If it is empty, any node on `host` counts.
+    - `groups` has (number, block tokens, shards) for each KV group, with the primary group first.
+      It is empty if the engine has one ordinary group.
+    - `other_splits` has the namespaces of other pipeline-parallel layouts that the engine can load.
     """
 
     namespace: bytes
@@ -47,35 +49,36 @@ class Identity:
 
     @property
     def readable(self) -> tuple[bytes, ...]:
-        """All namespaces that it loads from, its own first."""
+        """Returns all namespaces that the engine loads from, starting with its own."""
         return self.namespace, *self.other_splits
 
 
 @dataclass(frozen=True, slots=True)
 class EngineMetrics:
-    """What an engine's /metrics say. Requests are those of all its clients."""
+    """Holds values from an engine's /metrics. The request counts cover all of its clients."""
 
     running: int = 0
     waiting: int = 0
     identity: Identity | None = None
-    generated: float | None = None  # tokens since its start
-    started_s: float | None = None  # by its own clock
+    generated: float | None = None  # The engine has generated this many tokens since it started.
+    started_s: float | None = None  # The process start time is measured on the engine's clock.
     asleep: bool = False
 
     def restarted_since(self, earlier: EngineMetrics) -> bool:
-        """Whether these come from another process than the earlier ones."""
+        """Returns whether the engine has restarted since the `earlier` scrape."""
         if self.started_s is not None and earlier.started_s is not None:
             return abs(self.started_s - earlier.started_s) > 1
         return self.generated is not None and self.generated < (earlier.generated or 0)
 
     def generated_since(self, earlier: EngineMetrics) -> bool:
-        """Whether the engine has generated tokens in between."""
+        """Returns whether the engine has generated tokens since the `earlier` scrape."""
         return earlier.generated is not None and (self.generated or 0) > earlier.generated
 
 
 def read_metrics(page: bytes) -> EngineMetrics:
-    """Of Prometheus's text format. Data-parallel replicas add up."""
-    lines = [line for line in page.splitlines() if line.startswith(_WANTED)]  # of a thousand
+    """Parses a page in Prometheus's text format, summing the counts of data-parallel replicas."""
+    # A metrics page has about a thousand lines, so only the relevant ones are parsed.
+    lines = [line for line in page.splitlines() if line.startswith(_WANTED)]
     try:
         families = text_string_to_metric_families(b"\n".join(lines).decode())
         samples = [sample for family in families for sample in family.samples]
@@ -113,7 +116,7 @@ def _identity(labels: dict[str, str]) -> Identity:
 
 
 def read_models(page: bytes) -> dict[str, dict[str, Any]] | None:
-    """The cards of its models and adapters, by their names."""
+    """Parses /v1/models into a map from model name to model card. Returns None if malformed."""
     try:
         return {str(card["id"]): card for card in json.loads(page)["data"]}
     except (ValueError, KeyError, TypeError):
@@ -121,6 +124,6 @@ def read_models(page: bytes) -> dict[str, dict[str, Any]] | None:
 
 
 def read_sleep_page(path: str, page: bytes) -> bool | None:
-    """The answer of one of SLEEP_PAGES, or None if the engine has no such page."""
+    """Returns the boolean from /is_sleeping or /is_paused, or None if the page has none."""
     said = object_of(page).get(path.removeprefix("/"))
     return said if isinstance(said, bool) else None

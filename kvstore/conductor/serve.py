@@ -1,13 +1,14 @@
-"""An OpenAI-compatible proxy before several engines. This file says which request goes which way.
+"""Implements the OpenAI-compatible proxy, which routes each request according to its kind.
 
-    a prompt                       → `PromptReader` → `Dispatcher`: by cache and queue
-    one that continues a response  → the engine that holds the response
-    /v1/models                     → all engines, joined
-    a change of an engine's state  → all engines, by `broadcast`
-    embeddings and scores          → the least busy engine, if possible none that only decodes
-    anything else                  → the least busy engine, if possible none that only prefills
+- A generation request goes through `PromptReader` and `Dispatcher`, and is routed by cache and
+  load.
+- A request that continues a stored response goes to the engine that holds the response.
+- /v1/models goes to all engines, and their lists are merged.
+- A call that changes an engine's state goes to all engines, through `broadcast`.
+- Embedding and scoring requests go to the least busy engine, avoiding decode engines.
+- Any other request goes to the least busy engine, avoiding prefill engines.
 
-One event loop serves everybody: nothing here needs a lock.
+One event loop serves all clients, so no locks are needed.
 """
 
 from __future__ import annotations
@@ -45,16 +46,21 @@ from kvstore.config import parse_bytes, size_text
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 
-STALLED_S: Final = 60.0  # a client that takes nothing for so long is gone
-CONNECT_S: Final = 5.0  # more than a burst of long prompts keeps the event loop busy
-KEPT_S: Final = 2.0  # idle connections; uvicorn ends them after 5 s, perhaps under a request
-REMEMBERED_RESPONSES: Final = 1 << 16  # for an older one the engines are asked
+STALLED_S: Final = 60.0  # A client that accepts no data for this long is disconnected.
+# The connect timeout must exceed the time for which a burst of long prompts blocks the event loop.
+CONNECT_S: Final = 5.0
+# Idle connections are closed before uvicorn's 5 s timeout, which could race with a new request.
+KEPT_S: Final = 2.0
+# The proxy remembers which engine holds each recent response, and asks all engines for older ones.
+REMEMBERED_RESPONSES: Final = 1 << 16
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Proxy:
-    """Its `app` is served by aiohttp. `clock`: seconds of a monotonic clock. Raises
-    InvalidArgument."""
+    """Wires the conductor's parts into the aiohttp application `app`.
+
+    `clock` returns monotonic seconds. The constructor raises InvalidArgument for invalid options.
+    """
 
     def __init__(
         self, options: ServeOptions, log: Log, clock: Callable[[], float] = time.monotonic
@@ -62,7 +68,7 @@ class Proxy:
         self._options, self._log, self._clock = options, log, clock
         conductor = Conductor(
             ConductorOptions(
-                prefill_instances=1,  # it makes room as engines come
+                prefill_instances=1,  # The scheduler grows as engines are discovered.
                 decode_instances=1,
                 router=options.router,
                 admission=options.admission,
@@ -79,23 +85,26 @@ class Proxy:
         self._dispatcher = Dispatcher(
             options, conductor, self.fleet, self._relay, self._figures, log, clock
         )
-        self._responses: OrderedDict[str, Engine] = OrderedDict()  # who holds each
-        self._via = f"1.1 kvstore-{secrets.token_hex(4)}"  # by which it knows its own requests
-        self.answers = 0  # that are on their way
-        self.closing = False  # new requests are refused
+        # `_responses` maps a response id to the engine that stores the response.
+        self._responses: OrderedDict[str, Engine] = OrderedDict()
+        # The unique Via header lets the conductor detect requests that loop back to it.
+        self._via = f"1.1 kvstore-{secrets.token_hex(4)}"
+        self.answers = 0  # This many responses are in progress.
+        self.closing = False  # While the proxy is closing, new requests get status 503.
         self._body_bytes = parse_bytes(options.body_max, "body_max")
         self.app = web.Application(client_max_size=self._body_bytes, middlewares=[self._let_in])
         self.app.cleanup_ctx.append(self._with_connections)
         for path in SCHEDULED:
             self.app.router.add_post(path, self._generate)
         for path in BROADCAST:
-            for method in ("POST", "PUT", "DELETE", "GET"):  # SGLang takes many of them as a GET.
+            # GET is included because SGLang accepts it for many state-changing calls.
+            for method in ("POST", "PUT", "DELETE", "GET"):
                 self.app.router.add_route(method, path, self._broadcast)
         self.app.router.add_get("/v1/models", self._models)
         self.app.router.add_route("*", "/{path:.*}", self._pass_on)
 
     def figures(self) -> Iterator[Any]:
-        """For Prometheus, from another thread."""
+        """Returns the Prometheus metric families. The metrics thread calls this method."""
         engines = {
             engine.url: {
                 "up": int(self.fleet.state(engine).up),
@@ -112,9 +121,10 @@ class Proxy:
     async def _with_connections(self, _: web.Application) -> Any:
         options = self._options
         session = ClientSession(
-            connector=TCPConnector(limit=0, keepalive_timeout=KEPT_S),  # engines queue, not we
+            # Connections are unlimited, so that requests queue at the engines and not in the proxy.
+            connector=TCPConnector(limit=0, keepalive_timeout=KEPT_S),
             headers={"Via": self._via},
-            cookie_jar=DummyCookieJar(),  # clients have nothing in common
+            cookie_jar=DummyCookieJar(),  # Cookies must not leak from one client to another.
             timeout=ClientTimeout(None, sock_connect=CONNECT_S),
         )
         async with AsyncExitStack() as stack:
@@ -158,8 +168,6 @@ class Proxy:
         finally:
             self.answers -= 1
 
-    # ---- prompts
-
     async def _generate(self, request: web.Request) -> web.StreamResponse:
         text, context = await request.read(), None
 
@@ -170,10 +178,10 @@ class Proxy:
         try:
             try:
                 context = await self._read(request, text, on_first_bytes)
-            except (ValueError, RecursionError) as error:  # InvalidArgument is a ValueError
+            except (ValueError, RecursionError) as error:  # ValueError includes InvalidArgument.
                 return error_answer(400, f"the body is no request: {error}")
             return await self._dispatcher.serve(context)
-        except asyncio.CancelledError:  # a client has left, unless it is this server that ends
+        except asyncio.CancelledError:  # The client disconnected, or the proxy is shutting down.
             answered = context is not None and context.answered
             self._figures.counts["abandoned"] += not (self.closing or answered)
             raise
@@ -181,7 +189,7 @@ class Proxy:
     async def _read(
         self, request: web.Request, text: bytes, on_first_bytes: Callable[[Engine, bytes], None]
     ) -> RequestContext:
-        """Raises ValueError and RecursionError."""
+        """Builds a request's context. Raises ValueError or RecursionError for a malformed body."""
         body, failures = json.loads(text), FailedAttempts()
         if not isinstance(body, dict):
             raise InvalidArgument("it is no JSON object")
@@ -203,15 +211,16 @@ class Proxy:
             on_first_bytes=on_first_bytes,
         )
 
-    # ---- state that one engine holds
-
     def _remember(self, response: str, engine: Engine) -> None:
         self._responses[response] = engine
         if len(self._responses) > REMEMBERED_RESPONSES:
             self._responses.popitem(last=False)
 
     async def _holding(self, request: web.Request, response: object) -> list[Engine]:
-        """The engine that has this response, if any. It may have come by another conductor."""
+        """Returns a list with the engine that stores this response id, or an empty list.
+
+        An unknown id is looked up on all engines, because another conductor may have routed it.
+        """
         if not response or not isinstance(response, str):
             return []
         if (known := self._responses.get(response)) is not None and known.listed:
@@ -221,15 +230,13 @@ class Proxy:
         answers = zip(engines, await asyncio.gather(*asked), strict=True)
         return [engine for engine, page in answers if page.status == 200][:1]
 
-    # ---- all engines
-
     async def _models(self, request: web.Request) -> web.StreamResponse:
-        """Asked anew with the client's key, which the engines judge."""
+        """Merges the engines' model lists, fetched afresh so that they check the client's key."""
         pages = await self.fleet.list_models(forwarded(request))
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
-            return await self._pass_on(request)  # one of them says why
+            return await self._pass_on(request)  # The client gets an engine's own error response.
         cards = {name: card for each in lists for name, card in (each or {}).items()}
         joined = {"object": "list", "data": list(cards.values())}
         return web.json_response(joined, headers=shared_headers(pages[0]))
@@ -237,10 +244,8 @@ class Proxy:
     async def _broadcast(self, request: web.Request) -> web.StreamResponse:
         return await broadcast(self.fleet, self._relay, request)
 
-    # ---- the rest
-
     async def _pass_on(self, request: web.Request) -> web.StreamResponse:
-        """Sends any other request to the least busy engine that suits it."""
+        """Forwards a request that is not routed by cache to the least busy eligible engine."""
         body, failures = await request.read(), FailedAttempts()
         avoid = "decode" if request.path in PREFILL_ONLY else "prefill"
         while not failures.exhausted:
@@ -260,8 +265,10 @@ class Proxy:
         return self._relay.give_up(request, failures)
 
     async def _able(self, request: web.Request, body: bytes) -> tuple[Sequence[Engine], str | None]:
-        """The engines that have the response or the model that a request names, and that model, or
-        None for a response."""
+        """Returns the engines that can serve a request, and the model that the request names.
+
+        For a request about a stored response, returns the engine that holds it, and None.
+        """
         model = ""
         if request.path.startswith(f"{RESPONSES}/"):
             if holding := await self._holding(request, request.path.split("/")[3]):

@@ -1,10 +1,10 @@
-"""The `usage` of a disaggregated request. Pure: bytes go in, and bytes come out.
+"""Corrects the cached-token counts in the `usage` of a disaggregated request.
 
-A decode engine finds nearly all of the prompt in the store, so its counts of cached and of newly
-cached tokens say nothing about the request. They are replaced by those of the prefill engine.
+A decode engine loads nearly the whole prompt from the store, so its counts would always show a
+cache hit. They are replaced with the prefill engine's counts.
 
-The exception is an answer with several choices that is not streamed. For that vLLM gives the counts
-of the last choice, which has found the first one's blocks, as a decode engine does by itself.
+A non-streamed response with several choices is left unchanged. A single vLLM engine also reports a
+hit there, because it gives the counts of the last choice, which reuses the first choice's blocks.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-_DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")  # of OpenAI's routes
-# /v1/messages splits the prompt into these two and `input_tokens`.
+# OpenAI's routes report cached tokens inside these fields of `usage`.
+_DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
+# /v1/messages divides the prompt's tokens among these two fields and `input_tokens`.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
-REMOTE_CACHED: Final = "remote_prefill_cached_tokens"  # vLLM reports it in place of its own count.
+# If this transfer parameter is set, vLLM reports it instead of its own count of cached tokens.
+REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
 Usage = dict[str, Any]
 
 
 def usage_of(answer: Any) -> Usage | None:
-    """The usage in an answer, or in an event of a stream."""
+    """Returns the `usage` object of a parsed response or stream event, or None."""
     if isinstance(answer, dict):
         for holder in (answer, answer.get("response"), answer.get("message")):
             if isinstance(holder, dict) and isinstance(usage := holder.get("usage"), dict):
@@ -29,7 +31,10 @@ def usage_of(answer: Any) -> Usage | None:
 
 
 def counts_first_choice(body: dict[str, Any]) -> bool:
-    """Whether the usage of this request tells what was cached before it came."""
+    """Returns whether vLLM reports this request's usage for its first choice.
+
+    Only the first choice shows what was cached before the request arrived.
+    """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 
 
@@ -39,7 +44,10 @@ def _prompt_tokens(usage: Usage) -> int:
 
 
 def _corrections(decode: Usage, prefill: Usage) -> Usage:
-    """There are none if the decode engine counts another prompt, as after it has run tools."""
+    """Returns the fields to overwrite in the decode engine's usage.
+
+    Returns no fields if the engines' prompt lengths differ, as after server-side tool calls.
+    """
     if _prompt_tokens(decode) != _prompt_tokens(prefill):
         return {}
     if any(decode.get(name) is not None for name in _CACHE_SHARES):
@@ -48,20 +56,22 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     found = {}
     for name in _DETAILS:
         own, true = decode.get(name), prefill.get(name)
-        if isinstance(own, dict) and isinstance(true, dict):  # A stream leaves out what is null.
+        # Null counts are skipped, because a streamed response omits null fields.
+        if isinstance(own, dict) and isinstance(true, dict):
             found[name] = own | {key: count for key, count in true.items() if count is not None}
     return found
 
 
 class UsageRewriter:
-    """Passes on a decode engine's answer with the prefill engine's counts of the prompt."""
+    """Rewrites a decode engine's response to carry the prefill engine's cached-token counts."""
 
     def __init__(self, prefill: Usage, *, streamed: bool) -> None:
         self._prefill, self._streamed = prefill, streamed
-        self._held = bytearray()  # a stream's unfinished line, or the whole of another answer
+        # This buffer holds a stream's incomplete last line, or the whole of a non-streamed body.
+        self._held = bytearray()
 
     def feed(self, piece: bytes) -> bytes:
-        """Takes the next piece, or an empty one at the end. Returns what can be sent now."""
+        """Takes the next chunk, or b"" at the end, and returns the bytes that can be sent now."""
         self._held += piece
         if piece and not (self._streamed and b"\n" in piece):
             return b""
@@ -76,11 +86,12 @@ class UsageRewriter:
         )
 
     def _rewrite(self, text: bytes) -> bytes:
-        if b'"usage"' not in text or b"cache" not in text:  # as in nearly all events
+        # Nearly all events can skip JSON parsing.
+        if b'"usage"' not in text or b"cache" not in text:
             return text
         try:
             answer = json.loads(text)
-        except ValueError:  # The client judges it.
+        except ValueError:  # Invalid JSON is passed on to the client unchanged.
             return text
         usage = usage_of(answer)
         if usage is None or not (corrections := _corrections(usage, self._prefill)):
