@@ -1,6 +1,7 @@
-"""Simulations of caches and of a serving cluster.
+"""Simulates KV caches and a serving cluster, mostly on virtual time.
 
-These run in pure Python on virtual time: `cache` replays a trace through eviction policies,
-`cluster` serves one by prefill and decode instances around the real conductor, and `engine` is one
-instance's batches. `live` runs the same cluster on real nodes, with engines that sleep.
+- `cache` replays a trace through eviction policies.
+- `cluster` serves a trace with prefill and decode instances, scheduled by the real conductor.
+- `engine` models the continuous batching of one instance.
+- `live` runs the cluster in real time on real nodes, with engines that sleep instead of computing.
 """

@@ -1,9 +1,10 @@
-"""Which blocks stay when memory is short: a trace through one cache, by several policies.
+"""Replays a trace through a simulated cache, to compare eviction policies.
 
-A cache holds ids of blocks. A request first counts its hits, the leading run that is held; then all
-its blocks are used and held, and what is too much goes. So it is at a node whose background
-eviction keeps up. A node's policies are the node's own code (`_core.PolicyCache`); here stand those
-that only a study can have: the optimum, and policies as papers describe them.
+A cache holds only block ids. Each request first counts its cached prefix as hits. All its blocks
+are then inserted and the excess is evicted, as on a node whose background eviction keeps up.
+
+The production policies run the node's own code (`_core.PolicyCache`). This module adds the offline
+optimum and textbook policies for comparison.
 """
 
 from __future__ import annotations
@@ -19,63 +20,64 @@ from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request
 
-NEVER: Final = 1 << 40  # the next use of a block that is not used again
-DEPTHS: Final = 1 << 20  # more than blocks in a chain
+NEVER: Final = 1 << 40  # This value is the next-use index of a block that is never used again.
+# DEPTHS exceeds any block's position in a prompt, so that positions only break ties in a rank.
+DEPTHS: Final = 1 << 20
 
 
 class Cache(Protocol):
-    """What every policy answers to."""
+    """Defines the interface of a simulated cache, for every eviction policy."""
 
     def use(self, ids: Sequence[int], time_ms: int = 0, /) -> tuple[int, list[int]]:
-        """A request with this chain: blocks that were hit, and ids that were evicted after it."""
+        """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
 
 
-# The lowest rank goes first.
-# It is told how often the block was used since it came, by which request, how deep it stands in its
-# chain, and which request will use it next; only the optimum looks at that.
+# A rank function orders blocks for eviction, and the lowest rank is evicted first.
+# A rank function takes (use count, request index, depth in the prompt, next request to use it).
 Rank = Callable[[int, int, int, int], int]
 
 
 def rank_optimum(_count: int, _request: int, depth: int, next_request: int) -> int:
-    """Used again the latest: nobody can know, and nobody can do better."""
+    """Evicts the block whose next use is furthest away, which is Belady's offline optimum."""
     return -next_request * DEPTHS - depth
 
 
 def rank_lru_plain(_count: int, request: int, depth: int, _next: int) -> int:
-    """As papers have it: of one request the head is the oldest."""
+    """Ranks by textbook LRU, which evicts a request's first blocks before its last ones."""
     return request * DEPTHS + depth
 
 
 def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Fewest uses, then least recent."""
+    """Evicts the least frequently used block, and breaks ties by LRU."""
     return ((count << 40) + request) * DEPTHS + depth
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """The same, but blocks late in a prompt count as older by 100 requests each."""
+    """Ranks like LFU, but treats a block as 100 requests older for each block that precedes it."""
     return (count << 40) + request - 100 * depth
 
 
 class RankedCache:
-    """The lowest rank first. A rank is given at each use, and holds until the next."""
+    """Simulates a cache that evicts the lowest-ranked block. A block is reranked on each use."""
 
     def __init__(self, capacity_blocks: int, rank: Rank, next_requests: Iterator[list[int]]):
         self._capacity = capacity_blocks
         self._rank = rank
         self._next_requests = next_requests
         self._request = 0
-        self._held: dict[int, int] = {}  # id → rank
+        self._held: dict[int, int] = {}  # `_held` maps each cached block's id to its current rank.
         self._counts: Counter[int] = Counter()
-        self._order: list[tuple[int, int]] = []  # a heap of (rank, id); outdated ones are skipped
+        # This heap of (rank, id) may contain stale entries, which eviction skips.
+        self._order: list[tuple[int, int]] = []
 
     def use(self, ids: Sequence[int], _time_ms: int = 0, /) -> tuple[int, list[int]]:
-        """See `Cache`."""
+        """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
         held, counts, order, rank = self._held, self._counts, self._order, self._rank
         hits = leading_run(held, ids)
         evicted: list[int] = []
         for depth, (key, following) in enumerate(zip(ids, next(self._next_requests), strict=True)):
             if depth == self._capacity and rank is rank_optimum:
-                break  # As at a node, a chain that is too long keeps its head.
+                break  # As on a real node, a prompt that exceeds the cache keeps its prefix.
             while key not in held and len(held) >= self._capacity:
                 least, victim = heapq.heappop(order)
                 if held.get(victim) == least:
@@ -89,7 +91,7 @@ class RankedCache:
 
 
 def leading_run(held: dict[int, int] | dict[int, None], ids: Sequence[int]) -> int:
-    """How many blocks of a chain are held, from its head."""
+    """Returns the length of the longest prefix of `ids` that is in `held`."""
     return sum(1 for _ in takewhile(held.__contains__, ids))
 
 
@@ -99,14 +101,14 @@ RANKS: Final[dict[str, Rank]] = {
     "lfu_plain": rank_lfu_plain,
     "length_aware_plain": rank_length_aware_plain,
 }
-POLICIES: Final = (*_core.POLICIES, "optimum")  # what a study shows
+POLICIES: Final = (*_core.POLICIES, "optimum")  # These policies are compared by default.
 ALL_POLICIES: Final = (*_core.POLICIES, *RANKS)
 
 
 def make_cache(
     policy: str, capacity_blocks: int, trace: Sequence[Sequence[int]], ssd_share: float = 0
 ) -> Cache:
-    """A cache by the name of its policy; the ranked ones need the chains that will come."""
+    """Creates a cache with the named policy. The policies in RANKS need the `trace` in advance."""
     if policy in _core.POLICIES:
         return _core.PolicyCache(policy, capacity_blocks, ssd_share)
     if policy not in RANKS:
@@ -116,7 +118,7 @@ def make_cache(
 
 
 def next_requests(trace: Sequence[Sequence[int]]) -> list[list[int]]:
-    """For each block of each request the number of the next request that uses it."""
+    """Returns, for each block of each request, the index of the next request that uses it."""
     seen: dict[int, int] = {}
     result: list[list[int]] = []
     for number in range(len(trace) - 1, -1, -1):
@@ -127,10 +129,10 @@ def next_requests(trace: Sequence[Sequence[int]]) -> list[list[int]]:
 
 @dataclass(frozen=True, slots=True)
 class HitRatio:
-    """Of a whole trace through one cache that starts empty."""
+    """Holds the hit ratios of a whole trace in a cache that starts empty."""
 
     policy: str
-    capacity_blocks: int  # 0: unlimited
+    capacity_blocks: int  # A capacity of 0 means unlimited.
     block_hit_ratio: float
     token_hit_ratio: float
 
@@ -138,11 +140,10 @@ class HitRatio:
 def hit_blocks(
     trace: Sequence[Request], policy: str, capacity_blocks: int, *, ssd_share: float = 0
 ) -> list[int]:
-    """Replays a trace through one cache, and returns each request's hits. With 0 blocks nothing is
-    ever evicted.
+    """Replays a trace through one cache, and returns the number of blocks that each request hits.
 
-    `ssd_share` is the share of the cache that is on SSD, where `adaptive` evicts further ahead.
-    Raises InvalidArgument.
+    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD, where
+    `adaptive` evicts further ahead. Raises InvalidArgument for invalid arguments.
     """
     if capacity_blocks < 0 or not trace:
         raise InvalidArgument("a study needs requests, and capacities of 0 blocks or more")
@@ -153,7 +154,7 @@ def hit_blocks(
 
 
 def token_share(trace: Sequence[Request], hits: Iterable[int]) -> float:
-    """The share of all prompt tokens that is in so many leading blocks of each request."""
+    """Returns the token hit ratio, given the number of prefix blocks that each request hit."""
     pairs = zip(trace, hits, strict=True)
     tokens = sum(min(blocks * each.block_tokens, each.input_length) for each, blocks in pairs)
     return tokens / sum(request.input_length for request in trace)
@@ -162,7 +163,7 @@ def token_share(trace: Sequence[Request], hits: Iterable[int]) -> float:
 def replay_cache(
     trace: Sequence[Request], policy: str, capacity_blocks: int, *, ssd_share: float = 0
 ) -> HitRatio:
-    """The ratios of `hit_blocks`."""
+    """Replays a trace through one cache, and returns its block and token hit ratios."""
     hits = hit_blocks(trace, policy, capacity_blocks, ssd_share=ssd_share)
     blocks = sum(len(request.hash_ids) for request in trace)
     return HitRatio(policy, capacity_blocks, sum(hits) / blocks, token_share(trace, hits))

@@ -1,9 +1,10 @@
-"""A serving cluster on virtual time, around the conductor that a real one uses.
+"""Simulates a serving cluster on virtual time, using the production scheduler.
 
-Prefill instances compute prompts one after the other and keep the blocks in their DRAM; decode
-instances run continuous batches. The KV of a prompt streams to its decode instance while it is
-computed. Or instances do both, as engines do that are not taken apart. Blocks copied between
-instances share their links, one transfer after the other. Nothing is random but the router's draws.
+`serve` models a disaggregated cluster. Prefill instances compute one prompt at a time, cache its
+blocks in DRAM, and stream its KV to a decode instance during the prefill. Decode instances run
+continuous batches. Each link carries one copy of blocks at a time.
+
+`serve_coupled` models colocated instances. Only the random router uses randomness.
 """
 
 from __future__ import annotations
@@ -23,22 +24,23 @@ from kvstore.replay.replay import due_times_s
 from kvstore.replay.workload import Request
 from kvstore.sim.engine import MODES, Engine, Served
 
-SAMPLE_S: Final = 15.0  # between two looks at the loads
-DRAM_BLOCKS: Final = 5_859  # of 160 MiB: 1 TB in each instance
+SAMPLE_S: Final = 15.0  # The prefill and decode loads are sampled at this interval.
+DRAM_BLOCKS: Final = 5_859  # At 160 MiB per block, each instance caches about 1 TB.
 
 
 @dataclass(slots=True)
 class Run:
-    """What a simulation did. `loads`: of prefill and decode, each 15 seconds."""
+    """Holds a simulation's results. `loads` has a (prefill, decode) sample every SAMPLE_S."""
 
     served: list[Served]
     loads: list[tuple[float, float]] = field(default_factory=list)
     copied_blocks: int = 0
-    late_s: float = 0.0  # what a live run took longer than meant, all requests together
+    # `late_s` sums how far the requests of a live run lagged behind their schedule.
+    late_s: float = 0.0
 
 
 class _PrefillInstances:
-    """Their queues, memories and links."""
+    """Simulates the queues, DRAM caches and network links of the prefill instances."""
 
     def __init__(self, options: ConductorOptions, dram_blocks: int) -> None:
         count = options.prefill_instances
@@ -47,11 +49,12 @@ class _PrefillInstances:
         self.free_s = [0.0] * count
         self.sending_s = [0.0] * count
         self.receiving_s = [0.0] * count
-        self.ready_s: list[dict[int, float]] = [{} for _ in range(count)]  # blocks being computed
+        # For each instance, `ready_s` maps a block to the time at which its prefill completes.
+        self.ready_s: list[dict[int, float]] = [{} for _ in range(count)]
         self.copied_blocks = 0
 
     def prefill(self, now: float, request: Served, decision: Decision) -> tuple[float, list[int]]:
-        """When the prompt will be computed, and which blocks its instance evicts for it."""
+        """Queues a prefill. Returns its completion time, and the blocks that it evicts."""
         options, route = self.options, decision.route
         instance = route.instance
         own_blocks, evicted = self.caches[instance].use(request.keys)
@@ -72,7 +75,7 @@ class _PrefillInstances:
         return begin_s + latency_s, evicted
 
     def _copy(self, now: float, request: Served, decision: Decision, own_blocks: int) -> float:
-        """When the missing blocks have come from who holds them."""
+        """Queues the copy of the missing blocks from their source, and returns its end time."""
         route = decision.route
         assert route.source is not None
         last = request.keys[route.cached_blocks - 1]
@@ -90,7 +93,7 @@ class _PrefillInstances:
 
 
 def requests_of(trace: Sequence[Request], speed: float = 1.0) -> list[Served]:
-    """A trace as requests to serve; those of one tick are spread over it."""
+    """Converts a trace to simulated requests, spreading out those with equal timestamps."""
     return [
         Served(number, due_s, row.input_length, max(1, row.output_length), tuple(row.hash_ids))
         for number, (row, due_s) in enumerate(zip(trace, due_times_s(trace, speed), strict=True))
@@ -100,13 +103,13 @@ def requests_of(trace: Sequence[Request], speed: float = 1.0) -> list[Served]:
 def serve(
     requests: Sequence[Served], options: ConductorOptions, dram_blocks: int = DRAM_BLOCKS
 ) -> Run:
-    """Serves requests by a conductor with prefill and decode instances apart."""
+    """Simulates serving the requests on disaggregated prefill and decode instances."""
     conductor = Conductor(options)
     prefills = _PrefillInstances(options, dram_blocks)
     engines = [Engine(options.cost) for _ in range(options.decode_instances)]
     decisions: dict[int, Decision] = {}
     run = Run(list(requests))
-    # (when, order, the request whose prompt is done or None, engine to wake)
+    # An event is (time, tie-breaker, request whose prefill ends or None, decode engine).
     events: list[tuple[float, int, Served | None, int]] = []
     arrivals = iter(requests)
     arrival = next(arrivals, None)
@@ -139,7 +142,7 @@ def serve(
             for request in engine.wake(now):
                 conductor.finished(decisions.pop(request.number), request.tokens)
         else:
-            continue  # it was told to wake earlier since
+            continue  # This wake-up is stale, because the engine has been rescheduled.
         if engine.next_s < math.inf:
             heappush(events, (engine.next_s, order, None, number))
             order += 1
@@ -153,11 +156,11 @@ def serve_coupled(
     mode: str = "whole",
     cost: CostModel = A800_LLAMA_70B_SERVED,
 ) -> Run:
-    """Serves requests by instances that do both; each goes to the one with the fewest."""
+    """Simulates colocated instances, sending each request to the one with the fewest requests."""
     if instances < 1 or mode not in MODES:
         raise InvalidArgument(f"use 1 instance or more, in one of the modes {', '.join(MODES)}")
     engines = [Engine(cost, mode) for _ in range(instances)]
-    events: list[tuple[float, int]] = []  # when, which engine
+    events: list[tuple[float, int]] = []  # An event is (wake-up time, engine number).
     arrivals = iter(requests)
     arrival = next(arrivals, None)
     while arrival is not None or events:
@@ -168,7 +171,7 @@ def serve_coupled(
         else:
             now, number = heappop(events)
             if engines[number].next_s != now:
-                continue  # it was told to wake earlier since
+                continue  # This wake-up is stale, because the engine has been rescheduled.
             engines[number].wake(now)
         if engines[number].next_s < math.inf:
             heappush(events, (engines[number].next_s, number))
@@ -176,7 +179,7 @@ def serve_coupled(
 
 
 def within(served: Sequence[Served], objectives: Objectives) -> float:
-    """Share of requests that met both objectives."""
+    """Returns the fraction of requests that were admitted and met the TTFT and TBT objectives."""
     met = [
         each.refused is None and each.ttft_s <= objectives.ttft_s and each.tbt_s <= objectives.tbt_s
         for each in served

@@ -1,11 +1,14 @@
-"""An instance that generates tokens in continuous batches, and may compute prompts in between.
+"""Simulates one engine that decodes in continuous batches, and may also run prefills.
 
-Between joins and leaves all steps of a batch take equally long, so that time jumps from one such
-moment to the next: `next_s`, when `wake` must be called. Whoever joins does so at the next step.
+Decode steps take equal time while the batch is unchanged, so the simulation jumps from one change
+to the next. The caller must call `wake` at `next_s`. New requests join at the next step.
 
-Modes of computing prompts: "whole" (before any further step, one after the other), "prefix" (the
-same with a cache of blocks in the accelerators), "chunked" (a piece in each step), "single" (one
-request at a time from its prompt to its last token).
+The mode determines how prefills run:
+
+- "whole" runs each waiting prefill to completion before the next decode step.
+- "prefix" is like "whole", with a prefix cache in GPU memory.
+- "chunked" adds one chunk of a prefill to each decode step.
+- "single" serves one request at a time, from its prefill to its last token.
 """
 
 from __future__ import annotations
@@ -23,13 +26,14 @@ from kvstore.replay.workload import BLOCK_TOKENS
 
 MODES: Final = ("whole", "prefix", "chunked", "single")
 CHUNK_TOKENS: Final = 2_048
-PREFIX_BLOCKS: Final = 1_000  # that fit beside weights and running requests; a guess
-BATCH_MAX: Final = 256  # requests, as engines have it by default
+# This many cached blocks are assumed to fit in GPU memory beside the weights and running requests.
+PREFIX_BLOCKS: Final = 1_000
+BATCH_MAX: Final = 256  # This limit on the requests in a batch is a common default of engines.
 
 
 @dataclass(slots=True, eq=False)
 class Served:
-    """A request and what became of it. Times in seconds; below 0: did not happen."""
+    """Holds a simulated request and its outcome. A time is negative until it is known."""
 
     number: int
     arrived_s: float
@@ -37,21 +41,22 @@ class Served:
     output_tokens: int
     keys: Sequence[int]
     cached_tokens: int = 0
-    prefill_s: float = 0.0  # of computing its prompt
+    prefill_s: float = 0.0  # The prefill took this much compute time.
     first_token_s: float = -1.0
     finished_s: float = -1.0
-    tbt_s: float = 0.0  # between tokens: the mean of the slowest tenth of its gaps
+    tbt_s: float = 0.0  # The request's TBT is the mean of its slowest 10% of times between tokens.
     refused: str | None = None
-    first_stretch: int = 0  # of its engine's, in which it decoded
+    # The request began decoding at this index in its engine's history of steps.
+    first_stretch: int = 0
 
     @property
     def ttft_s(self) -> float:
-        """From arrival to the first token."""
+        """Returns the time from the request's arrival to its first token."""
         return self.first_token_s - self.arrived_s
 
     @property
     def mean_gap_s(self) -> float:
-        """Between all its tokens; 0 where there is only one."""
+        """Returns the mean time between tokens, or 0 for a single-token output."""
         if self.output_tokens == 1:
             return 0.0
         return (self.finished_s - self.first_token_s) / (self.output_tokens - 1)
@@ -59,52 +64,55 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class _Stretch:
-    """Steps between two wakes."""
+    """Records a run of equally long decode steps between two calls of `wake`."""
 
     steps: int
     step_s: float
     began_s: float
-    waited_s: float  # before it, while prompts were computed
+    waited_s: float  # Prefills stalled decoding for this long before the first step.
 
 
 class Engine:
-    """See above. A prefill instance hands over requests by `join`; others come by `submit`."""
+    """Simulates one engine. Requests enter by `submit`, or by `join` if they are prefilled."""
 
     def __init__(self, cost: CostModel, mode: str = "whole") -> None:
         self.next_s = math.inf
-        self._cost = replace(cost, load_bytes_per_s=math.inf)  # what it reuses is in place
+        # Loading cached KV is free here, because it is already in GPU memory.
+        self._cost = replace(cost, load_bytes_per_s=math.inf)
         self._mode = mode
         self._cache = _core.PolicyCache("lru", PREFIX_BLOCKS) if mode == "prefix" else None
         self._prompts: deque[Served] = deque()
         self._joining: list[Served] = []
-        self._running: list[tuple[int, int, Served]] = []  # a heap by the step that ends them
+        # This heap orders the decoding requests by the step at which they finish.
+        self._running: list[tuple[int, int, Served]] = []
         self._context_tokens = 0
-        self._computed = 0  # tokens of the first prompt, where it comes in chunks
-        self._prompt_steps = 0  # 1: the next wake ends a prompt, or a piece of it
-        self._step = 0  # number of the current one
-        self._since_s = 0.0  # when it began
+        self._computed = 0  # A chunked prefill has computed this many tokens of the current prompt.
+        # `_prompt_steps` is 1 while a prefill or prefill chunk is running, else 0.
+        self._prompt_steps = 0
+        self._step = 0  # This many decode steps were complete at the last `wake`.
+        self._since_s = 0.0  # The last `wake` happened at this time.
         self._step_s = 0.0
-        self._steps = 0  # until the next wake
+        self._steps = 0  # This many decode steps run between the last `wake` and the next.
         self._stretches: list[_Stretch] = []
-        self._waited_s = 0.0  # since the last step
+        self._waited_s = 0.0  # Prefills have taken this long since the last decode step.
 
     @property
     def requests(self) -> int:
-        """In flight here."""
+        """Returns the number of requests that are queued or running on this engine."""
         return len(self._prompts) + len(self._joining) + len(self._running)
 
     def submit(self, now: float, request: Served) -> None:
-        """A request whose prompt is computed here."""
+        """Adds a request that this engine must both prefill and decode."""
         self._prompts.append(request)
         self._interrupt(now)
 
     def join(self, now: float, request: Served) -> None:
-        """A request whose first token is there already."""
+        """Adds a request that another instance has prefilled, so that it only needs decoding."""
         self._joining.append(request)
         self._interrupt(now)
 
     def wake(self, now: float) -> list[Served]:
-        """Time has come to `next_s`. Returns those that have their last token."""
+        """Advances the engine to `now`, which must equal `next_s`. Returns finished requests."""
         self._note_gaps(now)
         if self._prompt_steps:
             self._end_prompt(now)
@@ -135,8 +143,8 @@ class Engine:
             self._waited_s += now - self._since_s
 
     def _slowest_gaps(self, request: Served) -> float:
-        """Mean of the slowest tenth; 0 where there is only one token."""
-        gaps: list[tuple[float, int]] = []  # length, how many
+        """Returns the mean of a request's slowest 10% of times between tokens, or 0 if none."""
+        gaps: list[tuple[float, int]] = []  # Each entry is (time between tokens, occurrences).
         for stretch in self._stretches[request.first_stretch :]:
             waited_s = stretch.waited_s if gaps else stretch.began_s - request.first_token_s
             gaps.append((stretch.step_s + waited_s, 1))
@@ -153,7 +161,7 @@ class Engine:
         return total_s / max(1, wanted)
 
     def _interrupt(self, now: float) -> None:
-        """Makes the next step the last before a wake; a prompt is not interrupted."""
+        """Moves the next wake-up to the end of the current step, unless a prefill is running."""
         if self.next_s == math.inf:
             self._steps = 0
             self.next_s = now
@@ -164,7 +172,7 @@ class Engine:
                 self.next_s = max(now, self._since_s + begun * self._step_s)
 
     def _plan(self, now: float) -> None:
-        """What happens until the next wake."""
+        """Starts the next prefill or run of decode steps, and sets `next_s` to its end."""
         self._since_s = now
         self._prompt_steps = self._steps = 0
         room = len(self._running) < (1 if self._mode == "single" else BATCH_MAX)
@@ -179,7 +187,7 @@ class Engine:
             self.next_s = math.inf
 
     def _begin_prompt(self, request: Served) -> float:
-        """How long it takes, or a piece of it with a step of the others."""
+        """Starts a prefill, or one chunk along with a decode step, and returns its duration."""
         if self._mode == "chunked":
             self._steps = 1 if self._running else 0
             end = min(request.tokens, self._computed + CHUNK_TOKENS)

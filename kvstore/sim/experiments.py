@@ -1,8 +1,8 @@
-"""Published results as data: what to run, what the paper has, and how near is near enough.
+"""Runs the experiments that compare the simulator with the results of the Mooncake papers.
 
-An experiment is a TOML file. `kind` says what its runs are, `common` holds settings of all of them.
-Each run yields figures, named RUN/FIGURE; checks compare them, or the ratio of two, with the paper.
-Where something is drawn at random it is run for several seeds, and figures are their means.
+An experiment is a TOML file. `kind` selects the type of its runs, and `common` has their shared
+settings. Each run yields metrics ("figures") named RUN/FIGURE. A check compares one metric, or the
+ratio of two, with the paper. Randomised runs are averaged over several seeds.
 """
 
 from __future__ import annotations
@@ -23,29 +23,33 @@ from kvstore.sim.cluster import requests_of
 from kvstore.sim.figures import Figures, Prompts, figures_of, highest_rates, simulate
 from kvstore.text import read_toml
 
-LAYERS: Final = 80  # of the papers' model
-STAND_IN: Final = "standin_"  # how the names of such traces begin
-NEAR: Final = 0.25  # a value further from the paper's is not reproduced, whatever its band
-STORE_BYTES_PER_S: Final = 47e9  # FAST 2025, Figure 14: KV from prefill to decode
+LAYERS: Final = 80  # The 70B model in the Mooncake papers has this many layers.
+# A trace whose name has this prefix substitutes for one of the papers' unavailable traces.
+STAND_IN: Final = "standin_"
+# A result counts as reproduced only if its relative error from the paper is within this limit.
+NEAR: Final = 0.25
+# KV moves from prefill to decode at this rate in Figure 14 of Mooncake's FAST 2025 paper.
+STORE_BYTES_PER_S: Final = 47e9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """One value of the paper, and the band in which ours must be."""
+    """Defines one value from a paper, and the range that the simulated value must fall in."""
 
     what: str
     figure: str
-    over: str = ""  # a figure that it is divided by
+    over: str = ""  # If set, `figure` is divided by the metric with this name.
     paper: float
     low: float = -math.inf
     high: float = math.inf
-    stretch: bool = False  # nobody has reproduced it yet
-    picked: bool = False  # a setting or a reading was chosen by this value: shown, not scored
+    stretch: bool = False  # A stretch goal is a result that has not been reproduced yet.
+    # A check is shown but not scored if its value was used to pick a setting or interpretation.
+    picked: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Series:
-    """What is drawn: the paper's values and the names of ours, one for each place on the axis."""
+    """Defines a plotted series, with the paper's value and our metric's name for each x value."""
 
     name: str
     paper: Sequence[float]
@@ -54,21 +58,21 @@ class Series:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plot:
-    """Bars where `x` are words, lines where they are numbers."""
+    """Defines a chart, which has bars if the `x` values are strings and lines if numbers."""
 
     title: str
     x: Sequence[str | float]
     series: Sequence[Series]
-    log: bool = False  # the upward axis
+    log: bool = False  # If True, the y axis is logarithmic.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Experiment:
-    """A file of them."""
+    """Holds the runs, checks and plots of one experiment file."""
 
     name: str
     title: str
-    about: str  # settings that the paper leaves open, what was fitted, and on what
+    about: str  # This text explains the settings that the paper omits, and any fitted values.
     kind: str
     runs: Mapping[str, Mapping[str, Any]]
     checks: Sequence[Check]
@@ -80,8 +84,11 @@ class Experiment:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A check with our value; `spread`: half of the way from the least to the largest seed.
-    `rests_on`: what is not as the paper had it, by the names of CAVEATS."""
+    """Holds the simulated value for a check.
+
+    `spread` is half the range of the values across seeds. `rests_on` has the keys of CAVEATS that
+    describe how the setup differs from the paper's.
+    """
 
     check: Check
     ours: float
@@ -90,12 +97,12 @@ class Outcome:
 
     @property
     def holds(self) -> bool:
-        """Within the band, ends included."""
+        """Returns whether the simulated value is within the check's inclusive range."""
         return self.check.low <= self.ours <= self.check.high
 
     @property
     def reproduced(self) -> bool:
-        """Whether the value itself agrees: its band bounds it on both sides, and it is near."""
+        """Returns whether the value is in a two-sided range and within NEAR of the paper's."""
         check = self.check
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
         return self.holds and two_sided and abs(self.ours - check.paper) <= NEAR * abs(check.paper)
@@ -122,7 +129,7 @@ def _rests_on(experiment: Experiment, check: Check) -> tuple[str, ...]:
 
 
 def read_experiment(path: Path) -> Experiment:
-    """Raises InvalidArgument, naming the file."""
+    """Loads an experiment from a TOML file. Raises InvalidArgument if the file is invalid."""
     table = read_toml(path)
     try:
         common = table.pop("common", {})
@@ -138,14 +145,14 @@ def read_experiment(path: Path) -> Experiment:
 
 
 class Traces:
-    """Recorded traces by their names, each read once."""
+    """Loads recorded traces from a folder by name, and caches them."""
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
         self._read: dict[str, list[Request]] = {}
 
     def rows(self, name: str) -> list[Request]:
-        """Raises InvalidArgument."""
+        """Returns the named trace's requests. Raises InvalidArgument if it cannot be read."""
         if self._folder is None:
             raise InvalidArgument(
                 "this needs the recorded traces: name their folder by --trace or KVSTORE_TRACES"
@@ -158,7 +165,10 @@ class Traces:
 def run_experiment(
     experiment: Experiment, traces: Traces, progress: Callable[[], None] = lambda: None
 ) -> tuple[list[Outcome], Figures]:
-    """Runs it; `progress` is called after each seed. Raises InvalidArgument."""
+    """Runs an experiment, and returns its checks' outcomes and its metrics averaged over seeds.
+
+    Calls `progress` after each seed. Raises InvalidArgument for an invalid experiment.
+    """
     if experiment.kind not in KINDS:
         raise InvalidArgument(
             f"{experiment.name}: kind {experiment.kind!r}; use {', '.join(KINDS)}"
@@ -186,12 +196,11 @@ def _value(check: Check, figures: Figures) -> float:
         return math.inf
 
 
-# ---- kinds ---------------------------------------------------------------------------------------
-
-
 def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
-    """Clusters that serve a trace: settings as for `simulate`, and a run's own `trace`. Later seeds
-    only run what draws."""
+    """Simulates a cluster for each run, which has the settings of `simulate` and maybe a `trace`.
+
+    After the first seed, only the runs with the random router are repeated.
+    """
     figures: Figures = {}
     for name, given in experiment.runs.items():
         settings = dict(given)
@@ -207,7 +216,7 @@ def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
 
 
 def _rates(experiment: Experiment, _: Traces, seed: int) -> Figures:
-    """The highest rates of several systems. A run is a workload with its `rates` and `systems`."""
+    """Finds, for each run's workload, the highest of its `rates` that its `systems` sustain."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rest = dict(settings)
@@ -218,7 +227,7 @@ def _rates(experiment: Experiment, _: Traces, seed: int) -> Figures:
 
 
 def _cache(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
-    """Policies by capacity: a run is a `policy` with its `capacities`, and may name a `trace`."""
+    """Measures the hit ratios of each run's eviction `policy` at each of its `capacities`."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rows = traces.rows(settings.get("trace", experiment.trace))
@@ -230,7 +239,7 @@ def _cache(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
-    """What traces are: a run names a `trace`."""
+    """Computes the request count, mean lengths and maximum hit ratio of each run's `trace`."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rows = traces.rows(settings["trace"])
@@ -243,7 +252,7 @@ def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _layers(experiment: Experiment, _: Traces, _seed: int) -> Figures:
-    """What storing KV adds to a prefill of `tokens`: after it, or layer by layer beside it."""
+    """Computes the latency that saving KV adds to a prefill, when serial and when layer-wise."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         tokens = settings["tokens"]

@@ -1,4 +1,4 @@
-"""What runs are summed up to: a name and a number each. Times in seconds, shares from 0 to 1."""
+"""Summarises simulation runs as named metrics, with times in seconds and shares from 0 to 1."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from kvstore.sim.cluster import Run, serve, serve_coupled, within
 from kvstore.sim.engine import Served
 
 Figures = dict[str, float]
-SHARED_IDS: Final = 1 << 40  # ids of shared texts start here, those of own blocks at 0
+SHARED_IDS: Final = 1 << 40  # Shared blocks are numbered from here, and unique blocks from 0.
 
 
 def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
-    """One run by settings as a file has them: those of `serve_coupled` if there are `instances`,
-    else `ConductorOptions`. `cost` names a preset, of which `step_request_s` may replace one
-    constant."""
+    """Runs one simulation with the settings from an experiment file.
+
+    Settings that include `instances` go to `serve_coupled`, and others to `ConductorOptions`.
+    `cost` names a preset cost model, and `step_request_s` overrides that field of the preset.
+    """
     rest = dict(settings)
     cost = preset(rest.pop("cost", A800_LLAMA_70B_SERVED.name))
     cost = replace(cost, step_request_s=rest.pop("step_request_s", cost.step_request_s))
@@ -32,7 +34,7 @@ def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
 
 
 def figures_of(run: Run, objectives: Objectives) -> Figures:
-    """Of requests that were served to their last token; `refused` counts the others."""
+    """Returns a run's metrics. The latencies cover only the requests that were not rejected."""
     done = [each for each in run.served if each.refused is None]
     late = sum(each.refused == "decode, late" for each in run.served)
     figures = {
@@ -57,7 +59,7 @@ def figures_of(run: Run, objectives: Objectives) -> Figures:
 def _load_figures(loads: Sequence[tuple[float, float]]) -> Figures:
     if len(loads) < 10:
         return {}
-    prefill, decode = zip(*loads[4:], strict=True)  # the first minute fills the cluster
+    prefill, decode = zip(*loads[4:], strict=True)  # The first minute is skipped as warm-up.
     varies = min(pstdev(prefill), pstdev(decode)) > 0
     return {
         "prefill_load_mean": fmean(prefill),
@@ -70,9 +72,9 @@ def _load_figures(loads: Sequence[tuple[float, float]]) -> Figures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompts:
-    """A made workload: prompts of one length that arrive as a Poisson process.
+    """Describes a synthetic workload of equally long prompts with Poisson arrivals.
 
-    `shared_tokens` of each are a text that `askers` requests on average have in common.
+    Each prompt starts with a prefix of `shared_tokens`, which `askers` requests share on average.
     """
 
     tokens: int
@@ -82,7 +84,7 @@ class Prompts:
     requests: int = 500
 
     def draw(self, rate_per_s: float, seed: int) -> list[Served]:
-        """Requests at this rate."""
+        """Generates the workload's requests at the given arrival rate."""
         rng = random.Random(seed)
         texts = max(1, self.requests // self.askers)
         shared, blocks = self.shared_tokens // BLOCK_TOKENS, -(-self.tokens // BLOCK_TOKENS)
@@ -99,9 +101,12 @@ class Prompts:
 def highest_rates(
     systems: Mapping[str, Mapping[str, Any]], prompts: Prompts, rates: Sequence[float], seed: int
 ) -> Figures:
-    """The highest rate that each system serves, as the arXiv report judges it: the 90th percentile
-    of the time to the first token stays within 10 times, that between tokens within 5 times their
-    means over all systems at the lowest rate. A system's `judged_by` may leave one out."""
+    """Finds the highest rate that each system sustains, by the rule in Mooncake's arXiv report.
+
+    The P90 TTFT must stay within 10 times its baseline, and the P90 TBT within 5 times. A baseline
+    is the mean over all systems at the lowest rate. A system's `judged_by` can select just one of
+    the two limits.
+    """
     measured: dict[tuple[str, float], dict[str, float]] = {}
     for name, settings in systems.items():
         rest = {key: value for key, value in settings.items() if key != "judged_by"}

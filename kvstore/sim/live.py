@@ -1,8 +1,8 @@
-"""The simulated cluster's twin in real time: emulated engines in processes, each with a node.
+"""Validates the cluster simulator against a real-time run with real nodes and emulated engines.
 
-Requests arrive by the clock and go where the production conductor says. Engines sleep instead of
-computing (`live_engine`); blocks move through real nodes. Time runs `speed` times as fast, and all
-figures are in the trace's seconds, to be compared with `cluster.serve` on the same requests.
+The production scheduler routes the requests, and the engines (`live_engine`) sleep instead of
+computing. The trace runs `speed` times faster than real time. Results are in trace seconds, so they
+can be compared with `cluster.serve` on the same requests.
 """
 
 from __future__ import annotations
@@ -30,18 +30,19 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-LATE_MAX: Final = 0.1  # of the time to the first token; beyond it, the machine is what is measured
-OPEN_CHATS: Final = 20  # few, so that a short trace comes back to them
+# A run that lags by more than this share of the TTFT measures the host, not the routing policy.
+LATE_MAX: Final = 0.1
+OPEN_CHATS: Final = 20  # With few concurrent chats, even a short trace has follow-up turns.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiveOptions:
-    """Checked when made: raises InvalidArgument."""
+    """Configures a live run. The constructor raises InvalidArgument for invalid options."""
 
     engines: int = 4
     requests: int = 200
-    rate_per_s: float = 4.0  # of all together, in the trace's time
-    speed: float = 10.0  # seconds of the trace in one of the clock
+    rate_per_s: float = 4.0  # This many requests arrive per trace second, across all engines.
+    speed: float = 10.0  # This many trace seconds pass per real second.
     seeds: int = 1
 
     def __post_init__(self) -> None:
@@ -53,25 +54,28 @@ class LiveOptions:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """Mean times to the first token of one policy and one seed, in the trace's seconds."""
+    """Holds the measured and simulated mean TTFT for one router and seed, in trace seconds."""
 
     router: str
     seed: int
     measured_s: float
     simulated_s: float
-    cached_share: float  # of the prompts' tokens, measured
+    cached_share: float  # `cached_share` is the token hit ratio of the live run.
     copied_blocks: int
-    late_s: float  # a request: sent too late, and computed longer than meant
+    late_s: float  # `late_s` is the mean lag per request, from late sends and overlong prefills.
 
     @property
     def in_time(self) -> bool:
-        """Whether the machine kept up with the speed. If not, what was measured means nothing."""
+        """Returns whether the host kept up with the trace. If not, the measurement is invalid."""
         return self.late_s <= LATE_MAX * self.simulated_s
 
 
 def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -> list[Compared]:
-    """Each policy with each seed, live and simulated. A seed makes the trace, and the draws of the
-    random policy. `progress` is called after each. Raises KvstoreError."""
+    """Runs each of ROUTERS with every seed, both live and simulated.
+
+    The seed determines the trace and the random router's choices. Calls `progress` after each
+    comparison. Raises KvstoreError if a node or an engine fails.
+    """
     shape = Workload(rate_per_s=options.rate_per_s, open_chats=OPEN_CHATS)
     traces = [make_trace(seed, options.requests, shape) for seed in range(options.seeds)]
     found = []
@@ -85,7 +89,8 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
                     seed=seed,
                 )
                 live = serve_live(requests_of(trace), settings, nodes, options.speed)
-                room = summarize(trace).distinct_blocks  # as in the nodes: nothing is evicted
+                # The simulated caches fit the whole trace, because the live nodes do too.
+                room = summarize(trace).distinct_blocks
                 simulated = serve(requests_of(trace), settings, room)
                 found.append(
                     Compared(
@@ -105,7 +110,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
 
 @contextmanager
 def _running_nodes(count: int, traces: Sequence[Sequence[Request]]) -> Iterator[list[NodeAddress]]:
-    """Each with room for all blocks of any of the traces."""
+    """Runs `count` nodes, each large enough for all blocks of the largest trace."""
     largest = max(map(summarize, traces), key=lambda summary: summary.distinct_blocks)
     size = pool_size(ReplayOptions(block_bytes=BLOCK_BYTES), largest)
     memory = ("--dram", str(size.dram_bytes), "--reserve-blocks", str(size.reserve_blocks))
@@ -123,12 +128,12 @@ def serve_live(
     nodes: Sequence[NodeAddress],
     speed: float,
 ) -> Run:
-    """Serves requests up to their first tokens, by an engine at each node. Raises KvstoreError."""
+    """Prefills the requests with one emulated engine per node. Raises KvstoreError on failure."""
     setup = {
         "nodes": [(node.address, node.token.hex()) for node in nodes],
         "cost": asdict(options.cost),
         "speed": speed,
-        "salt": secrets.token_hex(16),  # so that nothing of an earlier run is found
+        "salt": secrets.token_hex(16),  # A new salt prevents hits on the blocks of earlier runs.
     }
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-live-")))
@@ -154,7 +159,7 @@ def _drive(
     selector: selectors.BaseSelector,
     speed: float,
 ) -> Run:
-    """Sends each request when it is due, and notes when its first token has come."""
+    """Sends each request at its arrival time, and records the time of its first token."""
     run, arrivals = Run(requests), deque(requests)
     waiting: dict[int, tuple[Served, Decision]] = {}
     start_s = time.perf_counter()
@@ -176,12 +181,12 @@ def _drive(
             cached = message["cached_blocks"] * conductor.options.block_tokens
             request.cached_tokens = min(cached, request.tokens)
             run.copied_blocks += message["copied_blocks"]
-            conductor.given_up(decision)  # nothing decodes here
+            conductor.given_up(decision)  # Live runs end each request after its prefill.
     return run
 
 
 def _wait_for_all(selector: selectors.BaseSelector, count: int) -> list[dict[str, Any]]:
-    """One message from each engine."""
+    """Waits for one message from each of `count` engines, and returns the messages."""
     found: list[dict[str, Any]] = []
     while len(found) < count:
         found += _messages(selector, None)
@@ -189,7 +194,7 @@ def _wait_for_all(selector: selectors.BaseSelector, count: int) -> list[dict[str
 
 
 def _messages(selector: selectors.BaseSelector, pause_s: float | None) -> list[dict[str, Any]]:
-    """What engines have said by then. Raises KvstoreError if one failed."""
+    """Waits up to `pause_s` for messages from engines. Raises KvstoreError if one has failed."""
     found = []
     for key, _ in selector.select(pause_s):
         for line in key.data.lines():

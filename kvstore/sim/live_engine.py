@@ -1,10 +1,13 @@
-"""An emulated engine in a process of its own: it sleeps as long as a prompt would take to compute,
-and keeps the blocks in a real node, its own. `live` starts it.
+"""Emulates an engine that sleeps for each prefill's predicted time, and stores real blocks.
 
-JSON lines on stdin: {"engine", "nodes", "cost", "speed", "salt"}, then a request each, null last.
-On stdout: {"ready"}, then {"done", "cached_blocks", "copied_blocks"} each, and {"late_s"}: what
-it took longer than the cost model says, in the trace's time. At any time {"error"}.
-The end of stdin ends it at once.
+`live` starts one such process per node, and exchanges JSON lines with it over stdin and stdout:
+
+1. The parent sends {"engine", "nodes", "cost", "speed", "salt"}, and the engine replies {"ready"}.
+2. The parent sends requests, and each gets the reply {"done", "cached_blocks", "copied_blocks"}.
+3. The parent sends null. The engine replies {"late_s"}, its total lag behind the cost model in
+   trace seconds.
+
+The engine may send {"error"} at any time, and exits at once when stdin closes.
 """
 
 from __future__ import annotations
@@ -29,23 +32,27 @@ from kvstore.replay.checkers import check_payload, make_payload
 from kvstore.replay.workload import BLOCK_TOKENS
 from kvstore.spec import BlockSpec
 
-BLOCK_BYTES: Final = 64 << 10  # a real one of 512 tokens has 160 MiB; its time is in the cost model
-WAIT_S: Final = 30.0  # for a block that another engine is still computing
+# The emulated blocks are small, but the cost model charges the time of real 160 MiB blocks.
+BLOCK_BYTES: Final = 64 << 10
+WAIT_S: Final = 30.0  # A copy waits at most this long for blocks that are still being computed.
 
 
 class LiveEngine:
-    """Computes one prompt after the other. `stores`: all engines' nodes, `number` is its own."""
+    """Prefills one prompt at a time. `stores` has every node, and `number` selects its own."""
 
     def __init__(
         self, stores: Sequence[kvstore.Store], number: int, cost: CostModel, speed: float
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        self.meant_s = 0.0  # of the clock, for what the cost model knows
+        # `meant_s` sums the real seconds that the engine was meant to sleep or wait.
+        self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
-        """One prompt, its first token, and then its new blocks. With a `source`, the first `want`
-        blocks are copied from that engine's node, as far as they are missing."""
+        """Emulates a prefill, yields its hit counts at the first token, then stores new blocks.
+
+        With a `source`, any of the first `want` blocks that are missing are copied from that node.
+        """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks
         copied = 0
@@ -61,7 +68,7 @@ class LiveEngine:
         self._put(ids, blocks, cached)
 
     def _copy(self, source: kvstore.Store, ids: Any, held: int) -> int:
-        """From another node into the own one; how many blocks."""
+        """Copies the blocks after the first `held` to this engine's node. Returns their count."""
         asked_s = time.perf_counter()
         if not source.wait(keys_from_ids(source.spec, ids), WAIT_S):
             raise KvstoreError(f"blocks to copy did not come in {WAIT_S:g} s; use a lower --speed")
@@ -73,7 +80,7 @@ class LiveEngine:
         return len(ids) - held
 
     def _read(self, store: kvstore.Store, ids: Any, skip: int) -> Any:
-        """Blocks after the first `skip`, each byte compared."""
+        """Reads the blocks after the first `skip`, and verifies every byte."""
         out = np.empty((len(ids) - skip, BLOCK_BYTES), dtype=np.uint8)
         if len(out):
             result = store.get(keys_from_ids(store.spec, ids)[skip:], out)
@@ -87,13 +94,13 @@ class LiveEngine:
             raise KvstoreError(f"a node did not take blocks: {result}")
 
     def _sleep(self, begun_s: float, took_s: float) -> None:
-        """Until what began then has taken so long in the trace's time."""
+        """Sleeps until `took_s` trace seconds have passed since the real time `begun_s`."""
         self.meant_s += took_s / self._speed
         time.sleep(max(0.0, begun_s + took_s / self._speed - time.perf_counter()))
 
 
 def main() -> None:
-    """Until the null."""
+    """Serves requests from stdin until the parent sends a JSON null."""
     lines: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
     def listen() -> None:

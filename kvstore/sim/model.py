@@ -1,7 +1,7 @@
-"""How many bytes the vLLM connector stores for a model, by the model's configuration.
+"""Computes from a model's config.json how many KV bytes the vLLM connector stores.
 
-The connector saves every block of every attention layer, also outside a window, and each KV head
-once. The sizes of pages and states are those of vLLM 0.32.
+The connector saves every block of every attention layer, even outside a sliding window, and saves
+each KV head once. Page and state sizes follow vLLM 0.32.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LAYERS_MAX: Final = 1 << 16
 NUMBER_MAX: Final = 1 << 32
 BLOCK_ALIGN_TOKENS: Final = 16
 
-# The values of `model_type` whose KV the rules below describe.
+# This module's size rules are known to hold for these values of `model_type`.
 _KNOWN: Final = re.compile(
     r"llama|llama4_text|mistral|ministral3?|mixtral|phi3|olmo[23]|cohere2?|starcoder2|gpt_oss|"
     r"qwen[23](_moe)?|qwen(2|2_5|3)_vl(_moe)?(_text)?|qwen3_next|qwen3_5(_moe)?_text|"
@@ -28,7 +28,7 @@ _KNOWN: Final = re.compile(
     r"glm_moe_dsa|deepseek_v(2|3|32)|kimi_k2|kimi_linear|minimax_m2|mimo|mimo_v2_flash"
 )
 _RECURRENT_FIELD: Final = re.compile(r"mamba|ssm_|state_size|linear_(attn|num)")
-# Gemma 3's published configurations leave out the fields that have these values.
+# Gemma 3's published configurations omit fields that have these default values.
 _GEMMA3: Final = {"head_dim": 256, "num_attention_heads": 8, "num_key_value_heads": 4}
 
 _ATTENTION: Final = {
@@ -42,8 +42,7 @@ _ATTENTION: Final = {
 _RECURRENT: Final = {"linear_attention", "mamba", "M"}
 _WITHOUT_KV: Final = {"mlp", "moe", "-", "E"}
 
-# For one head's K or V: the bits of an element with its share of block scales, and the bytes of
-# the head's own scale.
+# Each KV dtype maps to (bits per element including block scales, scale bytes per K or V head).
 _FORMATS: Final[dict[str, tuple[float, int]]] = {
     **{name: (8 * size, 0) for name, size in DTYPE_BYTES.items()},
     **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), (8, 0)),
@@ -58,17 +57,17 @@ _PACKED_LATENT_BYTES: Final = {"fp8_ds_mla": 656, "nvfp4_ds_mla": 352}
 
 @dataclass(frozen=True, slots=True)
 class ModelBytes:
-    """Of all layers and ranks. `warnings` name what was assumed."""
+    """Holds a model's KV size, summed over all layers and ranks. `warnings` lists assumptions."""
 
     token_bytes: int
-    state_bytes: int = 0  # of one snapshot of the recurrent layers
-    state_tokens: int = 0  # A snapshot is taken only at a multiple of this.
+    state_bytes: int = 0  # One snapshot of all recurrent layers' state has this size.
+    state_tokens: int = 0  # State snapshots are taken only at multiples of this many tokens.
     warnings: tuple[str, ...] = ()
 
 
 class _Config(dict[str, Any]):
     def number(self, *names: str, default: int = 0) -> int:
-        """The first of these fields that is set."""
+        """Returns the value of the first of `names` that is set, which must be a positive int."""
         name = next((name for name in names if self.get(name) is not None), None)
         if name is None and default:
             return default
@@ -80,7 +79,10 @@ class _Config(dict[str, Any]):
 
 
 def model_bytes(model: ModelFiles, dtype: str = "auto") -> ModelBytes:
-    """`dtype` is a name of vLLM's `--kv-cache-dtype` or `--dtype`. Raises InvalidArgument."""
+    """Returns a model's KV size. Raises InvalidArgument if the size cannot be determined.
+
+    `dtype` is a value of vLLM's `--kv-cache-dtype` or `--dtype`.
+    """
     if dtype not in ("auto", *_FORMATS, *_PACKED_LATENT_BYTES):
         raise InvalidArgument(
             f"the size of --dtype {dtype} is not known; use one of auto, "
@@ -107,7 +109,10 @@ def model_bytes(model: ModelFiles, dtype: str = "auto") -> ModelBytes:
 
 
 def _check_architecture(config: _Config) -> list[str]:
-    """Returns the warning for an unknown one, or raises where attention is sure to be wrong."""
+    """Returns a warning if the architecture is unknown.
+
+    Raises ValueError if counting its layers as ordinary attention would certainly be wrong.
+    """
     name = config.get("model_type")
     if config.get("compress_ratios"):
         raise ValueError("it compresses its KV over tokens, by a rule that is not known here")
@@ -123,7 +128,7 @@ def _check_architecture(config: _Config) -> list[str]:
 
 
 def _auto(config: _Config, quantization: Any, warnings: list[str]) -> str:
-    """The dtype that vLLM chooses: the checkpoint's quantised one, else 16 bits."""
+    """Returns the KV dtype that vLLM picks: the checkpoint's quantised dtype, or else 16 bits."""
     declared = (quantization or {}).get("quantization", quantization or {})
     if scheme := declared.get("kv_cache_scheme") or declared.get("kv_cache_quant_algo"):
         name = {8: "fp8", 4: "nvfp4"}.get(scheme["num_bits"]) if type(scheme) is dict else scheme
@@ -161,30 +166,29 @@ def _count(config: _Config, dtype: str, warnings: list[str]) -> ModelBytes:
                 )
     if not attention:
         raise ValueError("it has no attention layer")
-    # vLLM makes a block so long that one layer's page holds one layer's state.
+    # vLLM enlarges its blocks until one attention layer's page can hold one recurrent state.
     aligned = -(-max(states, default=0) // (max(attention) * BLOCK_ALIGN_TOKENS))
     said = tuple(dict.fromkeys(warnings))
     return ModelBytes(sum(attention), sum(states), aligned * BLOCK_ALIGN_TOKENS, said)
 
 
-# ---- which layers there are ----------------------------------------------------------------------
-
-
 def _layers(config: _Config) -> Iterator[tuple[str, _Config]]:
-    """The kind of each layer that has a cache of its own, and the fields as they hold for it."""
+    """Yields each layer's kind and effective config, skipping layers that reuse another's KV."""
     kinds = _kinds(config)
     own = {int(index): each for index, each in (config.get("per_layer_config") or {}).items()}
     for index, kind in enumerate(kinds[: len(kinds) - (config.get("num_kv_shared_layers") or 0)]):
         layer = _Config(config)
-        if blocks := config.get("block_configs"):  # Nemotron's searched architectures
+        if blocks := config.get("block_configs"):  # Nemotron-NAS configures each layer separately.
             block = _Config(blocks[index]["attention"])
             if block.get("no_op") or block.get("replace_with_linear"):
                 continue
             heads = config.number("num_attention_heads") // block.number("n_heads_in_group")
             layer["num_key_value_heads"] = heads
-        if (windows := config.get("hybrid_layer_pattern")) and windows[index]:  # MiMo
+        # MiMo's sliding-window layers take their sizes from the `swa_` fields.
+        if (windows := config.get("hybrid_layer_pattern")) and windows[index]:
             layer |= {name[4:]: each for name, each in config.items() if name.startswith("swa_")}
-        if kind == "full_attention" and config.get("global_head_dim"):  # Gemma 4
+        # Gemma 4's full-attention layers have their own head size.
+        if kind == "full_attention" and config.get("global_head_dim"):
             layer["head_dim"] = config["global_head_dim"]
             if config.get("attention_k_eq_v") and config.get("num_global_key_value_heads"):
                 layer["num_key_value_heads"] = config["num_global_key_value_heads"]
@@ -211,11 +215,8 @@ def _kinds(config: _Config) -> list[str]:
     return ["linear_attention" if number in recurrent else "attention" for number in numbers]
 
 
-# ---- the bytes of one layer ----------------------------------------------------------------------
-
-
 def _attention_bytes(layer: _Config, dtype: str) -> int:
-    """Of one token."""
+    """Returns the KV bytes per token of one attention layer."""
     latent = bool(layer.get("kv_lora_rank"))
     if dtype in _PACKED_LATENT_BYTES:
         if not latent:
@@ -238,7 +239,10 @@ def _attention_bytes(layer: _Config, dtype: str) -> int:
 
 
 def _indexer_bytes(layer: _Config, index: int) -> int:
-    """Of one token: sparse attention keeps a key in fp8, with a float32 scale for 128 elements."""
+    """Returns the bytes per token of a layer's sparse-attention indexer, or 0 if it has none.
+
+    The indexer stores one fp8 key per token, with a float32 scale for every 128 elements.
+    """
     kinds = layer.get("indexer_types")
     if not layer.get("index_head_dim") or (kinds and kinds[index] == "shared"):
         return 0
@@ -247,21 +251,22 @@ def _indexer_bytes(layer: _Config, index: int) -> int:
 
 
 def _state_bytes(layer: _Config, dtype: str) -> int:
-    """Of one snapshot: the last inputs of a convolution, and a matrix for each head."""
+    """Returns the size of a recurrent layer's state: its convolution inputs and head matrices."""
     number = layer.number
-    own_bytes = 4 if dtype in ("float32", "float") else 2  # Quantised KV leaves states as they are.
+    # KV quantisation does not apply to recurrent states.
+    own_bytes = 4 if dtype in ("float32", "float") else 2
     matrix_dtype = layer.get("mamba_ssm_dtype") or layer.get("mamba_ssm_cache_dtype")
-    if layer.get("linear_attn_config"):  # Kimi Delta Attention
+    if layer.get("linear_attn_config"):  # The layer uses Kimi Delta Attention.
         linear = _Config(layer["linear_attn_config"])
         columns = linear.number("head_dim")
         inner = linear.number("num_heads") * columns
         channels, kernel = 3 * inner, linear.number("short_conv_kernel_size")
         matrix_dtype = "float32"
-    elif layer.get("linear_num_value_heads"):  # Gated DeltaNet
+    elif layer.get("linear_num_value_heads"):  # The layer uses Gated DeltaNet.
         inner = number("linear_num_value_heads") * number("linear_value_head_dim")
         columns, kernel = number("linear_key_head_dim"), number("linear_conv_kernel_dim")
         channels = inner + 2 * number("linear_num_key_heads") * columns
-    elif layer.get("mamba_n_heads") or layer.get("mamba_num_heads"):  # Mamba-2
+    elif layer.get("mamba_n_heads") or layer.get("mamba_num_heads"):  # The layer uses Mamba-2.
         heads = number("mamba_n_heads", "mamba_num_heads")
         inner = heads * number("mamba_d_head", "mamba_head_dim")
         columns = number("mamba_d_state", "ssm_state_size")

@@ -1,4 +1,4 @@
-"""Results beside the paper's, as text and pictures."""
+"""Renders the report that compares simulated results with the Mooncake papers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LEAST_LOG: Final = 1e-3
 
 
 def verdict(outcome: Outcome) -> str:
-    """REPRODUCED, DIRECTION ONLY or FAILED, unless the value had a say in how it was made."""
+    """Returns REPRODUCED, DIRECTION ONLY or FAILED, or "not scored" for a value used in tuning."""
     if outcome.check.picked:
         return "not scored"
     word = "REPRODUCED" if outcome.reproduced else "DIRECTION ONLY" if outcome.holds else "FAILED"
@@ -23,7 +23,7 @@ def verdict(outcome: Outcome) -> str:
 
 
 def number_text(value: float) -> str:
-    """Three digits that count, without an exponent: 92.1, 0.547, 4,183."""
+    """Formats a number to about three significant digits without an exponent: 0.547, 4,183."""
     if abs(value) >= 1000:
         return f"{value:,.0f}"
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
@@ -31,7 +31,7 @@ def number_text(value: float) -> str:
 
 
 def row_of(outcome: Outcome) -> tuple[str, ...]:
-    """What, paper, ours, error, band, verdict, what it rests on."""
+    """Returns a check's table row: name, paper's value, ours, error, band, verdict and caveats."""
     check = outcome.check
     ours = number_text(outcome.ours)
     if outcome.spread:
@@ -46,7 +46,7 @@ def row_of(outcome: Outcome) -> tuple[str, ...]:
 
 
 def section(experiment: Experiment, outcomes: Sequence[Outcome], pictures: Sequence[str]) -> str:
-    """Of the report, in Markdown."""
+    """Returns one experiment's section of the report, in Markdown."""
     lines = [f"## {experiment.title}", "", experiment.about.strip(), ""]
     lines += ["| | paper | ours | error | band | verdict | rests on |"]
     lines += ["| --- | ---: | ---: | ---: | --- | --- | --- |"]
@@ -56,7 +56,7 @@ def section(experiment: Experiment, outcomes: Sequence[Outcome], pictures: Seque
 
 
 def draw(plot: Plot, figures: Figures) -> str:
-    """An SVG: ours in full colour, the paper's pale or dashed."""
+    """Returns an SVG chart with simulated values in full colour, and the paper's pale or dashed."""
     ours = [[figures.get(name, math.nan) for name in each.ours] for each in plot.series]
     values = [v for each in (*ours, *(s.paper for s in plot.series)) for v in each if v == v]
     top = max(values) * 1.05 or 1.0
@@ -105,13 +105,13 @@ The last column says what is not as the papers had it:
 
 
 def caveats(outcomes: Iterable[Outcome]) -> list[str]:
-    """What the words of the last column mean, a line each."""
+    """Returns one line of explanation for each caveat that applies to the outcomes."""
     named = {name for outcome in outcomes for name in outcome.rests_on}
     return [f"{name}: {words}" for name, words in CAVEATS.items() if name in named]
 
 
 def tally(outcomes: Sequence[Outcome]) -> str:
-    """The three kinds of verdict, counted apart."""
+    """Returns a summary of how many checks received each verdict."""
     scored = [outcome for outcome in outcomes if not outcome.check.picked]
     reproduced = sum(outcome.reproduced for outcome in scored)
     failed = sum(not outcome.holds for outcome in scored)
@@ -126,7 +126,7 @@ def tally(outcomes: Sequence[Outcome]) -> str:
 def write_report(
     folder: Path, found: Sequence[tuple[Experiment, Sequence[Outcome], Figures]]
 ) -> Path:
-    """Writes `paper.md` and its pictures; returns its path."""
+    """Writes `paper.md` and its charts into `folder`, and returns the path of `paper.md`."""
     outcomes = [outcome for _, each, _ in found for outcome in each]
     notes = [f"- {line}\n" for line in caveats(outcome for _, each, _ in found for outcome in each)]
     text = [HEADING + "".join(notes), f"**{tally(outcomes)}**\n"]

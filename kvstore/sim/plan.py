@@ -1,6 +1,7 @@
-"""How much memory to buy: the hit ratio, the saved prefill and the cost of each size.
+"""Estimates the hit ratio, saved prefill and cost of different store sizes, for `kvstore plan`.
 
-The curve comes from a running store, or from a trace and a model. Pure: no store or clock.
+The hit ratio curve comes from a running store's statistics, or from replaying a trace. This module
+does no I/O.
 """
 
 from __future__ import annotations
@@ -20,61 +21,78 @@ from kvstore.sim.model import ModelBytes
 from kvstore.sim.sample import Sample
 
 GIB: Final = 1 << 30
-SSD_HEADER_BYTES: Final = 1 << 20  # The tier's file begins with a header (cpp/disk/disk_file.cc).
+# The SSD tier's file header (cpp/disk/disk_file.cc) takes this much of its capacity.
+SSD_HEADER_BYTES: Final = 1 << 20
 MONTH_HOURS: Final = 730
-SIZES: Final = 9  # of a trace: a power of two that holds all its blocks, and each half of that
+# A trace is replayed at up to this many sizes, halving from a power of two that fits all blocks.
+SIZES: Final = 9
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """One row of a plan. Until `filled`, its ratio may still rise."""
+    """Holds the estimates for one store size.
+
+    `filled` is False until the traffic has filled a cache of this size, and until then the hit
+    ratio may still rise.
+    """
 
     dram_bytes: int
     ssd_bytes: int
     hit_ratio: float
     today: bool = False
     filled: bool = True
-    other_hit_ratio: float | None = None  # with `Plan.other_policy`
-    # The shares of the prompt tokens; None unless the engines' own hits are known.
+    other_hit_ratio: float | None = None  # This hit ratio applies under `Plan.other_policy`.
+    # These shares of the prompt tokens are None unless the engines' own cache hits are known.
     engine_share: float | None = None
     store_share: float | None = None
     other_store_share: float | None = None
 
     @property
     def added_share(self) -> float:
-        """What the store adds, or without the engines' own hits the most that it can."""
+        """Returns the share of prompt tokens that the store serves beyond the engines' caches.
+
+        If the engines' hits are unknown, returns the store's hit ratio as an upper bound.
+        """
         return self.hit_ratio if self.store_share is None else self.store_share
 
     @property
     def computed_share(self) -> float:
-        """The prefill that is left."""
+        """Returns the share of prompt tokens that must still be prefilled."""
         return max(0, 1 - (self.engine_share or 0) - self.added_share)
 
     @property
     def total_bytes(self) -> int:
-        """Of both tiers."""
+        """Returns the combined size of the DRAM and SSD tiers."""
         return self.dram_bytes + self.ssd_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """`hourly_tokens` are those of all prompts; None if the traffic is too short for a forecast."""
+    """Holds a capacity plan, with estimates for several store sizes.
+
+    `hourly_tokens` is the prompt tokens per hour, or None if too little traffic was observed.
+    """
 
     sizes: tuple[Size, ...]
     policy: str
     token_bytes: float
     hourly_tokens: float | None
-    period_s: float  # of the traffic
-    doubt: str = ""  # as `LiveCurve.doubt`
-    other_policy: str | None = None  # of a trace: shown beside `policy`
-    trace_sample: int = 1  # One block in so many of a trace was replayed.
-    includes_engine_hits: bool = True  # The store's share has those of some engines, or of all.
-    no_forecast: str = ""  # It says why `hourly_tokens` is None.
+    period_s: float  # The observed traffic spans this long.
+    doubt: str = ""  # A warning is set if the hit ratio curve disagrees with the real hit ratio.
+    other_policy: str | None = None  # A trace is also replayed under this policy, for comparison.
+    trace_sample: int = 1  # One in every `trace_sample` blocks of the trace was replayed.
+    # If True, the store's share includes hits that engines would have served from their own caches.
+    includes_engine_hits: bool = True
+    no_forecast: str = ""  # This text explains why `hourly_tokens` is None.
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """DRAM and SSD for a GiB and a month, a GPU for an hour, and its prefill in tokens a second."""
+    """Holds the prices for a cost estimate.
+
+    DRAM and SSD are priced per GiB-month, and GPUs per hour. `prefill_speed` is in tokens per
+    second for one GPU.
+    """
 
     dram_price: float
     gpu_price: float
@@ -88,11 +106,11 @@ class Prices:
                 raise InvalidArgument(f"--{name.replace('_', '-')} is {value}; it must be above 0")
 
     def monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """The memory, and the GPU time of the prefill of all that the store misses."""
+        """Returns the cost of the memory, plus the GPU time to prefill all store misses."""
         return self._cost(size, hourly_tokens * (1 - size.hit_ratio))
 
     def net_monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """The memory, and the GPU time of the prefill that neither it nor an engine saves."""
+        """Returns the cost of the memory, plus prefilling what both store and engines miss."""
         return self._cost(size, hourly_tokens * size.computed_share)
 
     def _cost(self, size: Size, hourly_prefill: float) -> float:
@@ -104,13 +122,16 @@ class Prices:
 
 
 def _tiers(total_bytes: int, dram_bytes: int, on_ssd: bool) -> tuple[int, int]:
-    """With `on_ssd`, what is beyond today's DRAM is SSD."""
+    """Splits a size into (DRAM, SSD) bytes. With `on_ssd`, bytes beyond `dram_bytes` are SSD."""
     dram = min(total_bytes, dram_bytes) if on_ssd else total_bytes
     return dram, total_bytes - dram
 
 
 def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
-    """From the live curve. Raises InvalidArgument if there is none yet."""
+    """Builds a capacity plan from a running store's hit ratio curve.
+
+    Raises InvalidArgument if the store has no curve yet, or if a tenant's token was used.
+    """
     curve = demand.curve
     if not curve.policy:
         raise InvalidArgument("a plan needs the cluster's token, not a tenant's")
@@ -139,8 +160,11 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Today's shares are those that the engines have reported. Another size changes the store's by
-    the hits that it gains or loses beyond the engines' own."""
+    """Adds to each size the shares of tokens that the engines' caches and the store serve.
+
+    The current size uses the shares that the engines have reported. At other sizes, the store's
+    share changes by the hits that it gains or loses beyond the engines' own.
+    """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
         return plan
@@ -155,7 +179,7 @@ def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
 
 
 def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> list[int]:
-    """The sizes at which a trace is replayed."""
+    """Returns the store sizes, in bytes, at which to replay a trace, including the current one."""
     block_bytes = token_bytes * trace[0].block_tokens
     most = 1 << (summarize(trace).distinct_blocks * block_bytes - 1).bit_length()
     halves = [most >> shift for shift in range(SIZES) if most >> shift >= block_bytes]
@@ -165,8 +189,12 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
-    """An SSD tier counts at its size, and only adaptive steers it. A block that is hit keeps its
-    copy there, so the DRAM adds only the blocks that are new."""
+    """Returns each request's hit blocks in a store with the given DRAM and SSD sizes.
+
+    If the SSD tier is the larger one, every policy but `adaptive` is simulated as LRU, because only
+    `adaptive` controls SSD eviction. A promoted block keeps its SSD copy, so the estimated overlap
+    of the tiers is subtracted from the capacity.
+    """
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
     ssd_share = ssd_bytes / max(1, dram_bytes + ssd_bytes)
@@ -191,9 +219,12 @@ def plan_of_trace(
     busy_s: float | None = None,
     advance: Callable[[], None] = lambda: None,
 ) -> Plan:
-    """`today` are the bytes of DRAM and of SSD, or zeros. The engines' own caches count as one LRU
-    cache of `engine_bytes`, as if a router sent each request to the engine that has its prefix.
-    `busy_s` is that of the `Trace`, if the requests are of one."""
+    """Builds a capacity plan by replaying a trace at several store sizes.
+
+    `today` has the current (DRAM, SSD) bytes, or zeros. The engines' own caches are modelled as one
+    LRU cache of `engine_bytes`, which assumes perfect cache-aware routing. Pass `Trace.busy_s` as
+    `busy_s` if the requests come from a file.
+    """
     sample = Sample(trace)
     own = None if engine_bytes is None else _hits(sample, "lru", token_bytes, engine_bytes, 0)
     other = NODE_POLICY if policy == "lru" else "lru"
@@ -229,9 +260,9 @@ def plan_of_trace(
 
 
 def token_bytes_in(trace: Sequence[Request], model: ModelBytes) -> int:
-    """One stored token's bytes, with its share of the snapshots of a recurrent state.
+    """Returns the stored bytes per token, including amortised snapshots of recurrent state.
 
-    Each prompt leaves one snapshot, at its last boundary of the engine's blocks.
+    Each prompt stores one snapshot, at its last engine block boundary.
     """
     if not model.state_bytes:
         return model.token_bytes

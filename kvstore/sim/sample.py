@@ -1,7 +1,7 @@
-"""Replays a large trace of long prompts by a sample of its blocks, through a cache that is as much
-smaller. A plan makes about twenty replays, which together cost 6 µs for each id.
+"""Speeds up the replay of a large trace by sampling its blocks and shrinking the cache to match.
 
-Pure: no store or clock.
+Sampling matters because `kvstore plan` runs about twenty replays, which together cost 6 µs per
+block id.
 """
 
 from __future__ import annotations
@@ -15,11 +15,15 @@ from kvstore.replay.workload import Request
 from kvstore.sim.cache import hit_blocks
 
 WHOLE_IDS_MAX: Final = 2_000_000
-PROMPT_BLOCKS_MIN: Final = 128  # of the mean prompt in the sample, so one block is under a point
+# The average prompt keeps at least this many sampled blocks, so one block is under 1% of it.
+PROMPT_BLOCKS_MIN: Final = 128
 
 
 class Sample:
-    """It has one block in `step`. REQUIRES: blocks are numbered as the reader numbers them."""
+    """Samples one in every `step` blocks of a trace.
+
+    REQUIRES: Blocks are numbered consecutively in order of first use, as by `load_trace`.
+    """
 
     def __init__(self, trace: Sequence[Request]) -> None:
         ids = sum(len(request.hash_ids) for request in trace)
@@ -33,7 +37,11 @@ class Sample:
             self._unlimited = hit_blocks(trace, "lru", 0), hit_blocks(self._sampled, "lru", 0)
 
     def hit_blocks(self, policy: str, capacity_blocks: int, ssd_share: float) -> list[int]:
-        """A request keeps that share of its hit in an unlimited cache which its sample keeps."""
+        """Estimates the number of blocks that each request hits.
+
+        A request's exact hits in an unlimited cache are scaled by the fraction of its sampled hits
+        that remain at this capacity.
+        """
         capacity = max(1, round(capacity_blocks / self.step))
         hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)
         if self.step == 1:
