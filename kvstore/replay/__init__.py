@@ -1,6 +1,7 @@
-"""Workloads and their replay: traces read or made, driven through a real store, every byte checked.
+"""Replays request traces through a real store, and verifies every byte that is read back.
 
-`workload` and `checkers` are pure (requests and payloads as values). `client` sends them to a
-store; `replay` has an embedded one, `processes` a node and clients in processes of their own.
-`trace` reads the files that people have. `bench` measures transfers beside what the machine allows.
+- `trace` reads traces and request logs, `workload` generates traces, and `record` captures them.
+- `client` sends a trace's requests to a store, with the verifiable payloads of `checkers`.
+- `replay` uses an embedded store, and `processes` runs nodes and clients as separate processes.
+- `bench` compares the store's transfer speed with memcpy and loopback TCP.
 """

@@ -1,8 +1,7 @@
-"""How fast blocks go into a store and out of it, over each transport, beside what this machine
-gives to one thread's memcpy and to a TCP stream over loopback.
+"""Benchmarks put and get over each transport, against single-thread memcpy and loopback TCP.
 
-All of them take turns, one round of each after the other, so that a noisy neighbour hits all alike.
-Every round puts other bytes, and every byte that comes back is checked.
+The measurements are interleaved round by round, so that background load affects all of them
+equally. Every round puts different bytes, and verifies every byte that it reads back.
 """
 
 from __future__ import annotations
@@ -35,26 +34,29 @@ from kvstore.spec import BlockSpec
 
 TRANSPORTS: Final = ("local", "shm", "tcp", "ucx")
 OPERATIONS: Final = ("put", "get")
-TIMEOUT_S: Final = 10.0  # of a call
-STREAM_PIECE: Final = 4 << 20  # smaller ones cost half the speed: the threads share a lock
-POISON: Final = 0xA5  # what a target holds before it is filled
-REMOVE_KEYS: Final = 4096  # in one call
+TIMEOUT_S: Final = 10.0  # Each store call has this timeout.
+# Smaller chunks halve the loopback speed, because the sender and the receiver share the GIL.
+STREAM_PIECE: Final = 4 << 20
+POISON: Final = 0xA5  # Read buffers are preset to this byte, so that unwritten bytes show up.
+REMOVE_KEYS: Final = 4096  # One `remove` call takes at most this many keys.
 
 Order = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
 class BenchOptions:
-    """What is measured. Raises InvalidArgument.
+    """Configures the benchmark. The constructor raises InvalidArgument for invalid options.
 
-    transport: one of `TRANSPORTS`, or "all" that work here; with `connect`, "all" is the one the
-        client chooses for that address.
-    operation: "put", "get", or "both". Both run always, as one needs the other.
-    batch: blocks of one call. threads: callers at once, each with its share of the blocks.
-    total_bytes: of all blocks. Source, target, and each pool of one's own have so many.
-    rounds: counted ones; one that is not counted comes first.
-    connect: address of a node that runs; None starts one where a transport needs it.
-    token_file: its secret.
+    - `transport` is one of `TRANSPORTS`, or "all" for every available one. With `connect`, "all"
+      means the transport that the client chooses for that address.
+    - `operation` selects what is reported: "put", "get" or "both". Both operations always run.
+    - `batch` is the number of blocks per call.
+    - `threads` is the number of concurrent callers, which divide the blocks among them.
+    - `total_bytes` is the size of all blocks. The source buffer, the target buffer and each pool
+      that the benchmark creates need this much memory.
+    - `rounds` is the number of measured rounds, which follow one warm-up round.
+    - `connect` is the address of a running node. With None, a node is started if one is needed.
+    - `token_file` has the token of the node at `connect`.
     """
 
     transport: str = "all"
@@ -87,12 +89,12 @@ class BenchOptions:
 
     @property
     def blocks(self) -> int:
-        """Blocks that go in and out in a round."""
+        """Returns the number of blocks that each round puts and gets."""
         return self.total_bytes // self.block_bytes
 
     @property
     def transports(self) -> tuple[str, ...]:
-        """To be measured; "auto" is whatever the client chooses."""
+        """Returns the transports to measure. "auto" leaves the choice to the client."""
         if self.transport != "all":
             return (self.transport,)
         if self.connect is not None:
@@ -102,28 +104,33 @@ class BenchOptions:
 
     @property
     def memory_bytes(self) -> int:
-        """What it takes, about."""
+        """Returns the approximate amount of memory that the benchmark needs."""
         starts_node = self.connect is None and self.transport != "local"
         return self.total_bytes * (2 + ("local" in self.transports) + starts_node)
 
 
 @dataclass(frozen=True, slots=True)
 class TransferFigures:
-    """One transport, one operation. Medians over rounds, except the percentiles: of all calls."""
+    """Holds the results for one operation over one transport.
+
+    The values are medians over the rounds, except that `call` has percentiles over all calls.
+    """
 
     transport: str
     operation: str
     gb_per_s: float
-    base: str  # "memcpy" or "loopback": what it is compared with
-    ratio: float  # to the base, of the same round
+    base: str  # The baseline for comparison is "memcpy" or "loopback".
+    # `ratio` is the throughput divided by the baseline's throughput in the same round.
+    ratio: float
     call: Percentiles
     client_cpu_s_per_gb: float
-    node_cpu_s_per_gb: float | None  # None: no node, or not one that was started here
+    # The node's CPU time is None unless the benchmark started a node for this transport.
+    node_cpu_s_per_gb: float | None
 
 
 @dataclass(frozen=True, slots=True)
 class BenchReport:
-    """What a run found."""
+    """Holds the settings and results of a benchmark run."""
 
     block_bytes: int
     batch: int
@@ -132,30 +139,32 @@ class BenchReport:
     rounds: int
     cores: int | None
     checksum: str
-    memcpy_gb_per_s: float  # one thread, the same blocks in the same order
-    loopback_gb_per_s: float  # a bare TCP stream between two threads
+    # The memcpy baseline copies the same blocks in random order, on one thread.
+    memcpy_gb_per_s: float
+    loopback_gb_per_s: float  # The loopback baseline is a plain TCP stream between two threads.
     figures: tuple[TransferFigures, ...]
     verified_bytes: int
     wrong_blocks: int
 
     @property
     def ok(self) -> bool:
-        """Every block came back as it was put."""
+        """Returns whether every block was read back exactly as it was put."""
         return self.wrong_blocks == 0
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values for JSON, `ok` included."""
+        """Returns the report, including `ok`, as a JSON-serialisable dict."""
         return {"ok": self.ok, **asdict(self)}
 
 
 def process_cpu_s(pid: int) -> float:
-    """Seconds of processor time of another process of this user, all its threads."""
-    return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid(3) makes it of a pid
+    """Returns the CPU seconds used by all threads of another process of the same user."""
+    # The clock id is derived from the pid in the same way as in clock_getcpuclockid(3).
+    return time.clock_gettime((~pid << 3) | 2)
 
 
 @dataclass(slots=True)
 class _Tally:
-    """One transport, one operation."""
+    """Collects the raw timings of one operation over one transport."""
 
     round_s: list[float] = field(default_factory=list)
     ratios: list[float] = field(default_factory=list)
@@ -166,7 +175,7 @@ class _Tally:
 
 @dataclass(slots=True)
 class _Route:
-    """A store to measure, and what is known of it."""
+    """Holds a store that is opened over one transport, and its timings for each operation."""
 
     transport: str
     store: kvstore.Store
@@ -183,10 +192,11 @@ def measure(
     *,
     progress: Callable[[], None] | None = None,
 ) -> BenchReport:
-    """Runs it. `progress` is called `rounds + 1` times for each of `options.transports`.
+    """Runs the benchmark. Calls `progress` per transport and round, including the warm-up.
 
-    Wrong bytes do not raise: see `BenchReport.ok`. Raises InvalidArgument, NotEnoughMemory,
-    NodeUnavailable, NodeRefused, and KvstoreError where a block was not stored or not found.
+    Corrupt data is reported by `BenchReport.ok`, not by an exception. Raises InvalidArgument,
+    NotEnoughMemory, NodeUnavailable or NodeRefused, and KvstoreError if a block was not stored or
+    not found.
     """
     spec = spec_of(options.block_bytes)
     with ExitStack() as stack:
@@ -207,12 +217,12 @@ def measure(
 
 
 def spec_of(block_bytes: int) -> BlockSpec:
-    """The namespace of every run: a node keeps as many as it is asked for, but not without end."""
+    """Returns the benchmark's BlockSpec. Runs share it, because a node's namespaces are limited."""
     return BlockSpec(model="kvstore bench", block_bytes=block_bytes)
 
 
 def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> list[_Route]:
-    """Stores over each transport, on a node that is started here unless one was named."""
+    """Opens a store over each transport, and starts a node if one is needed and none was given."""
     dram = _pool_bytes(options.block_bytes, options.blocks)
     addresses = dict.fromkeys(options.transports, options.connect)
     token: Path | bytes | None = options.token_file
@@ -245,12 +255,12 @@ def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> li
 
 
 def _pool_bytes(block_bytes: int, blocks: int) -> int:
-    """Room for all blocks and the reserve, in whole frames, with some to spare."""
+    """Returns a pool size that fits all blocks and one reserve block, plus eight spare frames."""
     return (_core.frames_for(blocks + 1, block_bytes) + 8) * _core.FRAME_BYTES
 
 
 def stream_s(source: Uint8Array, target: Uint8Array) -> float:
-    """Seconds to send `source` to `target` over TCP on loopback, from one thread to another."""
+    """Returns the seconds to send `source` into `target` over loopback TCP, between two threads."""
     try:
         with closing(socket.create_server(("127.0.0.1", 0))) as listener:
             sender = socket.create_connection(listener.getsockname(), TIMEOUT_S)
@@ -265,7 +275,7 @@ def stream_s(source: Uint8Array, target: Uint8Array) -> float:
             while done < len(room):
                 got = receiver.recv_into(room[done : done + STREAM_PIECE])
                 if got == 0:
-                    sending.result()  # it says why
+                    sending.result()  # `result` raises the sender's error, if it has failed.
                     raise ConnectionError("the other end closed")
                 done += got
             seconds = time.perf_counter() - began
@@ -280,12 +290,12 @@ def _send(sender: socket.socket, data: memoryview) -> None:
         for first in range(0, len(data), STREAM_PIECE):
             sender.sendall(data[first : first + STREAM_PIECE])
     except OSError:
-        sender.close()  # or the receiver would wait
+        sender.close()  # Closing the socket unblocks the receiver.
         raise
 
 
 class _Bench:
-    """The blocks, their memory, and what was counted."""
+    """Owns the benchmark's keys and buffers, and runs its rounds."""
 
     def __init__(self, options: BenchOptions, spec: BlockSpec) -> None:
         self.options = options
@@ -293,7 +303,7 @@ class _Bench:
         shape = (options.blocks, options.block_bytes)
         self.source: Uint8Array = np.ones(shape, np.uint8)
         self.target: Uint8Array = np.ones(shape, np.uint8)
-        # Keys nobody else has, so that runs over one node do not meet.
+        # Random keys keep concurrent benchmarks on the same node from colliding.
         self.ids = np.arange(options.blocks, dtype=np.uint64) + np.uint64(secrets.randbits(62))
         self.keys = keys_from_ids(spec, self.ids)
         self.number = 0
@@ -302,12 +312,12 @@ class _Bench:
         self.wrong_blocks = 0
 
     def fill(self, number: int) -> None:
-        """Other bytes for another round."""
+        """Fills the source buffer with payloads that are unique to round `number`."""
         self.number = number
         make_payload(self.ids, self.options.block_bytes, generation=number, out=self.source)
 
     def memcpy_s(self) -> float:
-        """Seconds of one thread for all blocks, in a random order."""
+        """Returns the seconds that one thread takes to copy all blocks in random order."""
         order = self.rng.permutation(self.options.blocks).tolist()
         targets, sources = list(self.target), list(self.source)
         began = time.perf_counter()
@@ -316,18 +326,18 @@ class _Bench:
         return time.perf_counter() - began
 
     def remove(self, store: kvstore.Store) -> None:
-        """A block that is held would not be sent."""
+        """Removes the benchmark's blocks, because a put skips blocks that are already stored."""
         for first in range(0, len(self.keys), REMOVE_KEYS):
             store.remove(self.keys[first : first + REMOVE_KEYS])
 
     def remove_all(self, routes: list[_Route]) -> None:
-        """Leaves nothing in a node that runs on."""
+        """Removes the benchmark's blocks from an external node, which outlives the run."""
         if self.options.connect is not None:
             for route in routes:
                 self.remove(route.store)
 
     def round(self, route: _Route, bases: dict[str, float], *, counted: bool) -> None:
-        """All blocks in and out over one route, and a look at every byte."""
+        """Puts and gets all blocks over one transport, and verifies every byte."""
         store = route.store
         self.remove(store)
         self._time(route, "put", store.put, self.source, bases, counted)
@@ -345,7 +355,7 @@ class _Bench:
         bases: dict[str, float],
         counted: bool,
     ) -> None:
-        # A chain's blocks are for one caller; these go in any order, so puts say chain=False.
+        # The blocks are put in random order and do not form a prefix, so puts pass chain=False.
         options = {"chain": False} if operation == "put" else {}
         order = self.rng.permutation(self.options.blocks)
         threads = self.options.threads
@@ -372,7 +382,7 @@ class _Bench:
     def _run(
         self, work: list[list[tuple[Keys, list[Uint8Array]]]], call: Callable[..., Any]
     ) -> tuple[float, list[float]]:
-        """Seconds from the first call to the end of the last, and those of each call."""
+        """Runs one thread per list of batches. Returns the total seconds and each call's."""
         stop = threading.Event()
 
         def run(batches: list[tuple[Keys, list[Uint8Array]]]) -> list[float]:
@@ -397,9 +407,7 @@ class _Bench:
                 times = run(work[0]) + [each for other in others for each in other.result()]
                 return time.perf_counter() - began, times
             finally:
-                stop.set()  # after an interrupt the others end with the call they are at
-
-    # ---- what was found
+                stop.set()  # After an error or interrupt, the other threads start no new call.
 
     def report(self, routes: list[_Route]) -> BenchReport:
         options = self.options

@@ -1,6 +1,6 @@
-"""What a replay checks: that every byte is the one put, and that no block outlives its parent.
+"""Verifies a replay: every byte must match what was put, and no block may outlive its parent.
 
-Pure: values in, findings out. Equal ids give equal payloads on every machine.
+Payloads are deterministic, so equal ids give equal bytes on every machine.
 """
 
 from __future__ import annotations
@@ -19,15 +19,20 @@ from kvstore.types import Status
 Uint8Array = npt.NDArray[np.uint8]
 Uint64Array = npt.NDArray[np.uint64]
 
-_STEP: Final = 0x9E3779B97F4A7C15  # odd, so that multiples of it repeat only after 2^64 words
-_PIECE_WORDS: Final = 8_192  # 64 KiB of expected words at a time
-_PIECE_ROWS_WORDS: Final = 32_768  # 256 KiB: expected words stay in the second-level cache
+# The step between payload words is odd, so that the words repeat only after 2^64 steps.
+_STEP: Final = 0x9E3779B97F4A7C15
+_PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
+_PIECE_ROWS_WORDS: Final = 32_768  # A 256 KiB scratch buffer stays in the CPU's L2 cache.
 _WORD: Final = np.dtype("<u8")
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """How one block differs: first wrong byte, up to 8 from there in hex, and how many in all."""
+    """Describes a corrupt block.
+
+    `offset` is the first wrong byte, and `expected` and `got` show up to 8 bytes from there in hex.
+    `wrong_bytes` counts all wrong bytes of the block.
+    """
 
     offset: int
     expected: str
@@ -38,12 +43,14 @@ class Difference:
 def make_payload(
     ids: npt.ArrayLike, block_bytes: int, *, generation: int = 0, out: Uint8Array | None = None
 ) -> Uint8Array:
-    """Self-proving bytes, shape (n, block_bytes) uint8, for `n` ids (whole numbers below 2^64).
+    """Returns verifiable payloads for n ids below 2^64, as uint8 of shape (n, block_bytes).
 
-    Word j of a block is mix(id, generation, block_bytes) + (j + 1) * step modulo 2^64, little
-    endian; a tail under 8 bytes is the front of its word. So every word names its block, its
-    generation and its place, and a mix-up, shift, truncation or zero fill differs.
-    `out`: written and returned, of just that shape. Raises InvalidArgument.
+    Every word depends on its block, generation and position, so a swapped, shifted, truncated or
+    zeroed block is detected. Word j is mix(id, generation, block_bytes) + (j + 1) * step modulo
+    2^64, in little endian, and the last word is cut to fit the block.
+
+    If `out` is given, it must have exactly that shape, and is filled and returned. Raises
+    InvalidArgument for invalid arguments.
     """
     mixed = _mix(ids, generation, block_bytes)
     if out is None:
@@ -60,9 +67,9 @@ def make_payload(
 def check_payload(
     got: Uint8Array, ids: npt.ArrayLike, *, generation: int = 0
 ) -> npt.NDArray[np.intp]:
-    """Indices of the blocks of `got` (n, block_bytes) that are not the payload of their id.
+    """Returns the indices of the blocks in `got` that differ from the payload of their id.
 
-    Every byte is compared. Raises InvalidArgument if `got` is not one uint8 row per id.
+    Every byte is compared. Raises InvalidArgument unless `got` has one uint8 row per id.
     """
     if got.dtype != np.uint8 or got.ndim != 2:
         raise InvalidArgument(f"got must be uint8 of two dimensions, not {got.dtype} {got.shape}")
@@ -78,7 +85,7 @@ def check_payload(
 
 
 def first_difference(got: Uint8Array, block_id: int, *, generation: int = 0) -> Difference | None:
-    """Where one block (block_bytes,) first leaves the payload of its id; None if nowhere."""
+    """Returns where one block first differs from its expected payload, or None if it matches."""
     expected = make_payload([block_id], len(got), generation=generation)[0]
     wrong = np.flatnonzero(got != expected)
     if len(wrong) == 0:
@@ -89,9 +96,9 @@ def first_difference(got: Uint8Array, block_id: int, *, generation: int = 0) -> 
 
 
 def _mix(ids: npt.ArrayLike, generation: int, block_bytes: int) -> Uint64Array:
-    """One 64-bit start per id: the finisher of SplitMix64, a bijection, over what names the block.
+    """Returns a 64-bit seed for each id, mixed by the bijective finaliser of SplitMix64.
 
-    The size goes in so that a block cut short is not the payload of a shorter block.
+    The block size is mixed in, so that a truncated block does not pass as a valid shorter one.
     """
     if block_bytes < 1:
         raise InvalidArgument(f"block_bytes must be at least 1, not {block_bytes}")
@@ -111,7 +118,7 @@ def _mix(ids: npt.ArrayLike, generation: int, block_bytes: int) -> Uint64Array:
 
 
 def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice, Uint8Array]]:
-    """Expected bytes piece by piece: (rows, columns, bytes), valid until the next is asked for."""
+    """Yields the expected payloads in tiles of (rows, columns, bytes), which reuse one buffer."""
     words = min(-(-block_bytes // 8), _PIECE_WORDS)
     rows_max = max(1, min(len(mixed), _PIECE_ROWS_WORDS // words))
     ramp = np.arange(1, words + 1, dtype=np.uint64) * np.uint64(_STEP)
@@ -128,18 +135,21 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
 
 
 class OrphanCounter:
-    """Counts evictions that took a block while a block chained to it was still held.
+    """Counts evictions of a block whose successor in the prefix chain was still stored.
 
-    Told of every put and every eviction in their order, it needs no help from the store's policy.
+    The caller reports every put and eviction in order, so the count is independent of the store's
+    own bookkeeping.
     """
 
     def __init__(self) -> None:
         self.orphaned = 0
-        self._held: dict[bytes, bytes] = {}  # key → its parent's, which is empty for a first block
-        self._num_children: Counter[bytes] = Counter()  # held ones, by parent
+        # `_held` maps each stored key to its parent's key, or to b"" for a prompt's first block.
+        self._held: dict[bytes, bytes] = {}
+        # `_num_children` counts the stored children of each key.
+        self._num_children: Counter[bytes] = Counter()
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:
-        """A put of `chain[first:]` ended with these statuses."""
+        """Records a put of `chain[first:]`, given the status of each block."""
         for place, status in enumerate(statuses, first):
             if status is Status.OK:
                 parent = chain[place - 1] if place else b""
@@ -147,7 +157,7 @@ class OrphanCounter:
                 self._num_children[parent] += 1
 
     def evicted(self, keys: Iterable[bytes]) -> None:
-        """These left, in this order."""
+        """Records evictions. `keys` must be in eviction order."""
         for key in keys:
             self._num_children[self._held.pop(key)] -= 1
             self.orphaned += self._num_children[key] > 0

@@ -1,12 +1,15 @@
-"""One client of a replay: its requests against a store, its buffer, its figures.
+"""Implements a replay client, which runs requests against a store and counts the results.
 
-It runs in the replay's own process, or as `python -m kvstore.replay.client` in one of its own,
-which reads its work as JSON lines on stdin and answers with JSON lines on stdout:
+The client runs in the replay's own process, or as the child `python -m kvstore.replay.client`. A
+child exchanges JSON lines with its parent over stdin and stdout:
 
-    {"address", "token", "work"}, a row a request, null ──>   <── {"ready": its transport}
-    {"go": true} ──>            <── {"done": index} each, {"tally": ...}; at any time {"error": ...}
+1. The parent sends {"address", "token", "work"}, one line per request, and then null.
+2. The child connects to the store, and replies {"ready": transport}.
+3. The parent sends {"go": true} once all children are ready.
+4. The child sends {"done": index} after each request, and {"tally": counters} at the end.
 
-The end of stdin ends such a process at once: it does not outlive who started it.
+The child may send {"error": ...} at any time. It exits when stdin closes, so it never outlives its
+parent.
 """
 
 from __future__ import annotations
@@ -39,18 +42,19 @@ from kvstore.replay.request import BLOCK_TOKENS
 from kvstore.spec import BlockSpec
 from kvstore.types import Status
 
-SAVED_BY: Final = A800_LLAMA_70B  # the model and machine whose time a replay counts as saved
-POISON: Final = 0xA5  # a target is filled with it, so bytes that were not written show
-MISMATCHES_MAX: Final = 10  # described in a report; all are counted
+SAVED_BY: Final = A800_LLAMA_70B  # This cost model converts cache hits into saved GPU time.
+POISON: Final = 0xA5  # Read buffers are preset to this byte, so that unwritten bytes show up.
+MISMATCHES_MAX: Final = 10  # A report details this many corrupt blocks, but counts all wrong bytes.
 SETTLE_TIMEOUT_S: Final = 30.0
-CALL_TIMEOUT_S: Final = 30.0  # over a node: many clients on few CPUs wait for each other
+# The timeout of a call to a node is generous, because many clients may compete for few CPUs.
+CALL_TIMEOUT_S: Final = 30.0
 EXIT_ORPHANED: Final = 3
 STDIN: Final = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One request for a client. `due_s`: when it is sent, from the start; None: at once."""
+    """Describes one request. It is sent `due_s` seconds after the start, or at once for None."""
 
     index: int
     due_s: float | None
@@ -60,19 +64,19 @@ class Task:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Work:
-    """What all clients of a replay have in common."""
+    """Holds the settings that all clients of a replay share."""
 
     block_bytes: int
-    generation: int  # written into every payload
-    settle: bool  # before each request, so that eviction has reached its capacity
+    generation: int  # The generation is mixed into every payload.
+    settle: bool  # If True, each request first waits for background eviction to catch up.
     chain_blocks_max: int
-    salt: str  # hex; of the namespace: a node's replays are strangers to each other
+    salt: str  # This namespace salt, in hex, keeps replays on one node from sharing blocks.
     replicas: int = 1
     block_tokens: int = BLOCK_TOKENS
 
     @property
     def spec(self) -> BlockSpec:
-        """The replay's namespace."""
+        """Returns the BlockSpec that defines the replay's namespace."""
         return BlockSpec(
             model="trace replay",
             salt=bytes.fromhex(self.salt),
@@ -83,7 +87,7 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Mismatch:
-    """One block that came back wrong; `expected` and `got` are hex, from the first wrong byte."""
+    """Describes a corrupt block. `expected` and `got` are hex, starting at the first wrong byte."""
 
     request: int
     key_index: int
@@ -96,7 +100,7 @@ class Mismatch:
 
 @dataclass(slots=True)
 class Tally:
-    """What one client did. Times in seconds, one a call."""
+    """Holds one replay client's counters, and the duration in seconds of each of its calls."""
 
     hit_blocks: int = 0
     hit_tokens: int = 0
@@ -113,13 +117,13 @@ class Tally:
     mismatches: list[Mismatch] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values for JSON."""
+        """Returns the counters as a JSON-serialisable dict."""
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         return {**values, "mismatches": [asdict(each) for each in self.mismatches]}
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Tally:
-        """The inverse of `as_dict`."""
+        """Rebuilds the counters from the result of `as_dict`."""
         tally = cls(**values)
         tally.unread, tally.unstored = Counter(tally.unread), Counter(tally.unstored)
         tally.mismatches = [Mismatch(**each) for each in values["mismatches"]]
@@ -127,7 +131,7 @@ class Tally:
 
 
 class Client:
-    """Runs tasks, in order, against a store that somebody else opened and closes."""
+    """Runs requests in order against a store, which the caller opens and closes."""
 
     def __init__(
         self, store: Any, work: Work, progress: Callable[[int], None], orphans: OrphanCounter | None
@@ -135,7 +139,7 @@ class Client:
         self.store = store
         self.work = work
         self.spec = work.spec
-        self.progress = progress  # told the index of each request that is done
+        self.progress = progress  # This callback receives the index of each completed request.
         self.orphans = orphans
         self.tally = Tally()
         shape = (work.chain_blocks_max, work.block_bytes)
@@ -147,7 +151,7 @@ class Client:
             ) from error
 
     def run(self, tasks: Iterable[Task]) -> Tally:
-        """All of them; what came of it."""
+        """Runs all tasks, each no earlier than its due time, and returns the client's counters."""
         start_s = time.perf_counter()
         for task in tasks:
             if task.due_s is not None:
@@ -157,7 +161,7 @@ class Client:
         return self.tally
 
     def settle(self) -> None:
-        """Waits until background eviction has reached its goal."""
+        """Waits for background eviction to catch up, and passes evictions to the orphan counter."""
         settle(self.store)
         if self.orphans is not None:
             self.orphans.evicted(self.store.evicted())
@@ -203,7 +207,7 @@ class Client:
             tally.unstored.update(unstored)
 
     def _read(self, match: Any, index: int, ids: Uint64Array) -> int:
-        """Reads what matched, checks it all, and returns the leading run that came back."""
+        """Reads and verifies the matched blocks. Returns the length of the prefix that was read."""
         self.buffer[: match.blocks].fill(POISON)
         start_s = time.perf_counter()
         with match as hit:
@@ -220,7 +224,7 @@ class Client:
         generation = self.work.generation
         for wrong in check_payload(got, ids, generation=generation).tolist():
             difference = first_difference(got[wrong], int(ids[wrong]), generation=generation)
-            assert difference is not None  # check_payload just saw it
+            assert difference is not None  # `check_payload` has just found a difference.
             self.tally.wrong_bytes += difference.wrong_bytes
             if len(self.tally.mismatches) < MISMATCHES_MAX:
                 found = Mismatch(index, wrong, int(ids[wrong]), *astuple(difference))
@@ -228,7 +232,7 @@ class Client:
 
 
 def settle(store: Any) -> None:
-    """Waits until exactly the wanted capacity is left, if the pool has been full."""
+    """Waits until background eviction has refilled the free reserve. Raises on a timeout."""
     if not store.settle(timeout=SETTLE_TIMEOUT_S):
         raise KvstoreError(f"eviction did not catch up in {SETTLE_TIMEOUT_S:g} s")
 
@@ -237,17 +241,18 @@ def _names(statuses: Iterable[Status], *fine: Status) -> Counter[str]:
     return Counter(str(status) for status in statuses if status not in fine)
 
 
-# ---- in a process of its own ---------------------------------------------------------------------
-
-
 def serve(source: IO[bytes], answer: Callable[[dict[str, Any]], None]) -> None:
-    """Reads the work, does it, answers. The store's errors are answers; an early end is an end."""
+    """Runs the client in a child process, reading requests from `source`.
+
+    Results and store errors are sent through `answer`. Returns quietly if `source` ends early.
+    """
     lines = (json.loads(line) for line in source)
     setup = next(lines, None)
     if setup is None:
         return
     work = Work(**setup["work"])
-    tasks = [Task(*row) for row in iter(lambda: next(lines, None), None)]  # up to the null
+    # A JSON null ends the list of requests.
+    tasks = [Task(*row) for row in iter(lambda: next(lines, None), None)]
     try:
         token = bytes.fromhex(setup["token"]) or None
         with kvstore.connect(
@@ -268,7 +273,7 @@ def serve(source: IO[bytes], answer: Callable[[dict[str, Any]], None]) -> None:
 
 
 def _end_with_stdin() -> None:
-    """From here on the end of stdin, which says that the parent is gone, ends the process."""
+    """Starts a thread that exits the process when the parent closes stdin or dies."""
 
     def watch() -> None:
         while os.read(STDIN, 4096):

@@ -1,4 +1,4 @@
-"""The small files of the model that `--model` names, from a folder or from Hugging Face's hub."""
+"""Finds the configuration and tokenizer files for `--model`, locally or on the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ _HUB_NAME: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
 
 
 class ModelFiles:
-    """`name` is a configuration file, a folder, or a hub's OWNER/NAME; a path that exists wins.
+    """Gives access to a model's files. Every method may raise InvalidArgument.
 
-    Every method raises InvalidArgument.
+    `name` is a configuration file, a folder, or OWNER/NAME on the Hugging Face Hub. An existing
+    path takes precedence over the Hub.
     """
 
     def __init__(self, name: str) -> None:
@@ -33,7 +34,7 @@ class ModelFiles:
             )
 
     def find(self, file: str) -> Path | None:
-        """The model's file of that name, or None if it has none."""
+        """Returns the local path of one of the model's files, or None if there is no such file."""
         if self._on_hub:
             return self._download(file)
         path = Path(self.name)
@@ -44,7 +45,7 @@ class ModelFiles:
         return path if path.exists() else None
 
     def read_json(self, file: str) -> Any:
-        """The content of that file, or None if the model has none."""
+        """Parses one of the model's JSON files. Returns None if there is no such file."""
         path = self.find(file)
         if path is None:
             return None
@@ -66,12 +67,12 @@ class ModelFiles:
             ) from None
         try:
             return Path(hf_hub_download(self.name, file))
-        except Exception as error:  # Its releases raise the errors of different HTTP libraries.
+        except Exception as error:  # The error type depends on the huggingface_hub release.
             unreachable = isinstance(error, errors.LocalEntryNotFoundError)
             if isinstance(error, errors.EntryNotFoundError) and not unreachable:
                 return None
             if unreachable and file != CONFIG and self._download(CONFIG):
-                return None  # Offline, the model is the files of it that are cached.
+                return None  # When offline, a file that is not cached counts as absent.
             cause = str(error).strip().partition("\n")[0]
             raise InvalidArgument(
                 f"{self.name} is no file or folder, and the hub did not give its {file} ({cause}); "

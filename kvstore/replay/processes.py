@@ -1,8 +1,8 @@
-"""A node and clients in processes of their own: a replay as a machine sees it, sockets and all.
+"""Replays a trace with nodes and clients in separate processes, over real transports.
 
-Who owns what: the parent starts all and ends all on every way out. Each child holds the end of a
-pipe on its stdin and ends when the pipe does, so none outlives a parent that was killed. Client
-processes are told their work, and tell their figures, in JSON lines (`client`).
+The parent starts all children, and stops them on every exit path. Each child also exits when its
+stdin pipe closes, so none outlives a killed parent. The `client` module describes the protocol
+between the parent and the clients.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ from kvstore.replay.replay import (
 )
 from kvstore.replay.workload import Request, summarize
 
-REPAIR_S: Final = 1.5  # of silence; a replay is too short for the default
+# Repair starts after a node has been silent this long, because the default would outlast a replay.
+REPAIR_S: Final = 1.5
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 10.0
 
-# A child finds modules where its parent does, whatever folder it is started in.
+# This bootstrap gives a child its parent's `sys.path`, regardless of the working directory.
 _BOOT: Final = (
     "import json, runpy, sys; sys.path[:] = json.loads(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -50,14 +51,14 @@ _BOOT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
-    """Where a node is, and the secret it wants."""
+    """Holds the address of a node or master, and the token that it requires."""
 
     address: str
     token: bytes
 
 
 class Child:
-    """A Python process running one of our modules, and the lines it writes to stdout."""
+    """Runs a kvstore module in a child process, and exchanges lines over its stdin and stdout."""
 
     def __init__(self, name: str, folder: Path, module: str, *arguments: str) -> None:
         self.name = name
@@ -71,16 +72,16 @@ class Child:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 env={name: value for name, value in os.environ.items() if name not in ours},
-                start_new_session=True,  # an interrupt is the parent's; it ends its children
+                start_new_session=True,  # Ctrl-C reaches only the parent, which stops the children.
             )
 
     def fileno(self) -> int:
-        """Of what it writes."""
+        """Returns the descriptor of the child's stdout, so that a selector can watch the child."""
         assert self.process.stdout is not None
         return self.process.stdout.fileno()
 
     def write(self, lines: Sequence[Any]) -> None:
-        """Values to its stdin, one a line."""
+        """Writes each value to the child's stdin as one JSON line."""
         assert self.process.stdin is not None
         try:
             for line in lines:
@@ -90,7 +91,7 @@ class Child:
             raise self.ended() from None
 
     def lines(self) -> list[bytes]:
-        """Whole lines there are now; waits for at least some bytes. Raises if it has ended."""
+        """Waits for output, and returns any complete lines. Raises KvstoreError at EOF."""
         got = os.read(self.fileno(), 1 << 20)
         if not got:
             raise self.ended()
@@ -98,7 +99,7 @@ class Child:
         return lines
 
     def ended(self) -> KvstoreError:
-        """What to raise when it has ended and should not have."""
+        """Reaps a child that has exited unexpectedly, and returns the error to raise."""
         self.stop()
         code = self.process.returncode
         how = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
@@ -106,9 +107,9 @@ class Child:
         return KvstoreError(": ".join([f"the {self.name} ended early ({how})", *said]))
 
     def stop(self) -> None:
-        """Ends it, kindly at first."""
+        """Stops the child by closing its stdin, and kills it after STOP_TIMEOUT_S."""
         assert self.process.stdin is not None
-        with suppress(BrokenPipeError):  # it is dead, and something was not written yet
+        with suppress(BrokenPipeError):  # Flushing buffered input fails if the child is dead.
             self.process.stdin.close()
         try:
             self.process.wait(STOP_TIMEOUT_S)
@@ -119,7 +120,7 @@ class Child:
 
 @contextmanager
 def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[Child]:
-    """A child that is stopped in the end, and its pipes closed."""
+    """Yields a new child process. On exit, stops the child and closes its pipes."""
     child = Child(name, folder, module, *arguments)
     with child.process:
         try:
@@ -130,9 +131,10 @@ def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[C
 
 @contextmanager
 def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
-    """A token, and the flags that name its file, which is gone when all have read it."""
+    """Writes a new token to a temporary file, and yields the token and the server's flags."""
     token = secrets.token_hex(32)
-    token_file = folder / f"token-{secrets.token_hex(4)}"  # An earlier server follows its file.
+    # The token file gets a unique name, because an earlier server would reload a reused name.
+    token_file = folder / f"token-{secrets.token_hex(4)}"
     token_file.touch(mode=0o600)
     token_file.write_text(token)
     yield token.encode(), ("--token-file", str(token_file), "--stop-on-eof")
@@ -140,7 +142,7 @@ def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
 
 
 def _address(child: Child) -> str:
-    """The first line it says, once it listens."""
+    """Waits until a child server listens, and returns the address that it prints first."""
     with selectors.DefaultSelector() as selector:
         selector.register(child, selectors.EVENT_READ)
         while True:
@@ -152,7 +154,7 @@ def _address(child: Child) -> str:
 
 @contextmanager
 def running_node(folder: Path, *arguments: str) -> Iterator[tuple[NodeAddress, Child]]:
-    """A `kvstore node` on a free port of loopback with a secret of its own."""
+    """Runs `kvstore node` on a free loopback port, with a new token."""
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
             told = ("--listen", "127.0.0.1:0", *flags, *arguments)
@@ -165,8 +167,9 @@ def running_node(folder: Path, *arguments: str) -> Iterator[tuple[NodeAddress, C
 def running_cluster(
     folder: Path, nodes: int, *arguments: str
 ) -> Iterator[tuple[NodeAddress, list[Child]]]:
-    """A `kvstore master` and nodes that have joined it; the master is the first child. Where
-    `arguments` say "{number}", each node has its own.
+    """Runs a master and `nodes` nodes, and waits until all have joined.
+
+    The master is the first child. "{number}" in `arguments` is replaced with each node's number.
     """
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
@@ -197,11 +200,11 @@ def replay_by_processes(
     progress: Callable[[], None] | None = None,
     node: NodeAddress | None = None,
 ) -> ReplayReport:
-    """Replays a trace by `options.clients` processes over a node, a new one or that of `node`.
+    """Replays a trace with `options.clients` processes, against `node` or newly started nodes.
 
-    `progress` is called after each request. Wrong bytes do not raise: see `ReplayReport.ok`.
-    Raises InvalidArgument, whatever a client's store raises, and KvstoreError if a process ends
-    early. On a node that ran before, evictions of others are counted, too.
+    Calls `progress` after each request. Corrupt data is reported by `ReplayReport.ok`, not by an
+    exception. On an existing node, the eviction count includes other clients' blocks. Raises
+    InvalidArgument, any error of a client's store, or KvstoreError if a process exits early.
     """
     if node is not None and (options.capacity_blocks or options.ssd or options.policy != "lru"):
         raise InvalidArgument("a node that runs has what it has: no capacity, policy or SSD here")
@@ -231,7 +234,7 @@ def replay_by_processes(
             )
         )
         if node is not None:
-            stack.callback(store.clear)  # what was put is of no use to anybody
+            stack.callback(store.clear)  # The replay's blocks must not stay on an external node.
         evictions_before = store.usage().evictions
         clients = [
             stack.enter_context(running(f"client {number}", folder, "kvstore.replay.client"))
@@ -263,7 +266,7 @@ def replay_by_processes(
 
 
 def _await_repair(master: NodeAddress) -> tuple[int, int]:
-    """The bytes repaired and the blocks still short of replicas, once both stand still."""
+    """Waits for repair to go quiet. Returns the repaired bytes and the under-replicated blocks."""
     last, still_since = (0, 0), time.monotonic()
     deadline = still_since + CALL_TIMEOUT_S
     while (now := time.monotonic()) < min(still_since + REPAIR_S, deadline):
@@ -277,7 +280,7 @@ def _await_repair(master: NodeAddress) -> tuple[int, int]:
 
 
 def _killing(victim: Child, after: int, advance: Callable[[], None]) -> Callable[[], None]:
-    """`advance`, that kills a child at that many calls."""
+    """Wraps the progress callback `advance`, so that call number `after` kills `victim`."""
     calls = itertools.count(1)
 
     def step() -> None:
@@ -289,7 +292,7 @@ def _killing(victim: Child, after: int, advance: Callable[[], None]) -> Callable
 
 
 class _Run:
-    """The clients at work. `watched`: whose early end ends all."""
+    """Drives the client processes. The run fails if any process in `watched` exits early."""
 
     def __init__(
         self, clients: list[Child], watched: list[Child], progress: Callable[[], None]
@@ -300,13 +303,13 @@ class _Run:
         self.start_s = 0.0
 
     def start(self, address: NodeAddress, work: Work, dealt: list[list[Task]]) -> None:
-        """Hands out the work. No client writes before it has read it all."""
+        """Sends each client its tasks. A client reads them all before it writes anything."""
         setup = {"address": address.address, "token": address.token.hex(), "work": asdict(work)}
         for client, tasks in zip(self.clients, dealt, strict=True):
             client.write([setup, *map(astuple, tasks), None])
 
     def collect(self) -> tuple[list[Tally], set[str]]:
-        """Says go when all are ready; everybody's figures, and how they reached the node."""
+        """Starts the clients once all are ready, and returns their counters and transports."""
         ready: dict[Child, str] = {}
         tallies: dict[Child, Tally] = {}
         for client, message in self._messages(tallies):
@@ -338,7 +341,7 @@ class _Run:
 
 
 def _error_of(client: Child, error: dict[str, str]) -> KvstoreError:
-    """The store's error in a client, as one of the same kind here."""
+    """Rebuilds the exception that a client process has reported, with its original type."""
     kind = getattr(errors, error["kind"], KvstoreError)
     assert issubclass(kind, KvstoreError)
     return kind(f"{client.name}: {error['message']}")

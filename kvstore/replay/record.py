@@ -1,6 +1,7 @@
-"""A running store's matches as a trace, without tokens or real keys.
+"""Records the prefix lookups of a running store as an anonymous trace.
 
-A server sends a hash of each key. The trace has only numbers, in the order of first appearance.
+Servers send only a hash of each key. The trace replaces the hashes with sequential ids, so it
+contains neither tokens nor real keys.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
 class Recording:
-    """Iterating it yields the requests in the order of their times, until `over` says so.
+    """Yields the servers' prefix lookups as requests in time order, until `over()` is true.
 
-    `lost` counts the matches that a server had no room for, or that are longer than any prompt.
-    A server that fails later is tried again, and `warn` is told once each time.
+    `lost` counts the lookups that overflowed a server's buffer or had an implausible length. A
+    server that fails during the recording is retried, and `warn` is called once per outage.
     """
 
     def __init__(
@@ -40,7 +41,8 @@ class Recording:
     ) -> None:
         self._token, self._over, self._warn = token, over, warn
         self._links: dict[str, _core.DemandLink] = {}
-        self._retry_s: dict[str, float] = {}  # of the servers that have failed
+        # `_retry_s` maps each failed server to its next retry time.
+        self._retry_s: dict[str, float] = {}
         self._ids: dict[tuple[int, int], int] = {}
         self._block_tokens: dict[bytes, int] = {}
         self._arrivals = itertools.count()
@@ -64,7 +66,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Another server may still have matches from after this round began.
+            # Lookups newer than this poll are held back, as another server may have earlier ones.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -96,7 +98,10 @@ class Recording:
                 self.lost += 1
 
     def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
-        """A trace's block is named by the store's block in which it ends, and by where it ends."""
+        """Converts one lookup from the store's block size to a request with 512-token blocks.
+
+        Each trace block is identified by its end position and the store block that contains it.
+        """
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens
         ends = [*range(BLOCK_TOKENS, tokens, BLOCK_TOKENS), tokens]

@@ -1,10 +1,13 @@
-"""Replays a trace through an embedded store and checks every byte that comes back.
+"""Replays a trace through an embedded store, and verifies every byte that is read back.
 
-Per request, in order: keys from its `hash_ids` (a partial last block included), `match_prefix`, a
-read of what matched, the check, then a put that names the whole chain and sends what was missing
-(`client`). One client in trace order: its figures are exact. `replay` opens the store and closes it
-on every way out. `processes` has several clients, in processes of their own, over one node.
-The clocks are here and in `client`; `workload` has none.
+For each request, the client:
+
+1. Derives keys from the `hash_ids`, including a partial last block.
+2. Calls `match_prefix`, reads the matched blocks and verifies them.
+3. Calls `put` with all keys, and sends only the missing blocks.
+
+A single client runs in trace order, so the hit counts are exact. `replay` opens the store and
+always closes it. See `processes` for replays with several clients or nodes.
 """
 
 from __future__ import annotations
@@ -27,27 +30,32 @@ from kvstore.replay.checkers import OrphanCounter
 from kvstore.replay.client import MISMATCHES_MAX, SAVED_BY, Client, Mismatch, Tally, Task, Work
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-UNLIMITED_RESERVE: Final = 1  # the smallest; 0 would let the store choose one
+# One block is the smallest free reserve, because 0 makes the store choose its default.
+UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
-SSD_SPARE: Final = 256 << 20  # for regions that are kept free
+SSD_SPARE: Final = 256 << 20  # The SSD tier needs extra space for the regions that it keeps free.
 CLIENTS_MAX: Final = 256
 NODES_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayOptions:
-    """How a trace is replayed. Checked when made: raises InvalidArgument."""
+    """Configures a replay. The constructor raises InvalidArgument for invalid options."""
 
-    block_bytes: int = 64 << 10  # bytes of each block; real KV has more, ratios are equal
-    capacity_blocks: int = 0  # blocks left before each lookup once the pool is full; 0 = unlimited
-    clients: int = 1  # more are processes over one node; the turns of a chat stay on one, in order
-    speed: float = 0.0  # trace seconds per second; 0 = as fast as possible
-    generation: int = 0  # written into every payload; tells two replays apart
-    nodes: int = 1  # more are a cluster, with a master
-    replicas: int = 1  # nodes that each block is put to
-    kill_node: bool = False  # one of them, once half of the requests are done
-    policy: str = "lru"  # of each node
-    ssd: Path | None = None  # a folder for what memory has no room for; left as it was
+    # Real KV blocks are larger than this default, but hit ratios do not depend on the byte size.
+    block_bytes: int = 64 << 10
+    # Eviction trims the store to this many blocks before each lookup; 0 means unlimited.
+    capacity_blocks: int = 0
+    # Multiple clients run as separate processes, and all turns of a chat go to the same client.
+    clients: int = 1
+    # The speed is in trace seconds per real second; 0 means as fast as possible.
+    speed: float = 0.0
+    generation: int = 0  # The generation is mixed into every payload, to tell replays apart.
+    nodes: int = 1  # Multiple nodes run as a cluster with a master.
+    replicas: int = 1  # Each block is stored on this many nodes.
+    kill_node: bool = False  # If True, one node is killed halfway through the requests.
+    policy: str = "lru"  # Every node uses this eviction policy.
+    ssd: Path | None = None  # The SSD tier's temporary files are created in this folder.
 
     def __post_init__(self) -> None:
         if self.block_bytes < 1:
@@ -72,7 +80,7 @@ class ReplayOptions:
 
 @dataclass(frozen=True, slots=True)
 class PoolSize:
-    """Memory that holds `slots` blocks, `reserve_blocks` of them kept free by eviction."""
+    """Describes a pool of `slots` blocks, of which eviction keeps `reserve_blocks` free."""
 
     dram_bytes: int
     slots: int
@@ -81,7 +89,7 @@ class PoolSize:
 
 @dataclass(frozen=True, slots=True)
 class Percentiles:
-    """Of `count` calls, in microseconds; zeros where there was none."""
+    """Holds the latency percentiles of `count` calls in microseconds, or zeros without calls."""
 
     count: int
     p50_us: float
@@ -91,8 +99,10 @@ class Percentiles:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayReport:
-    """What a replay did. Ratios over the whole trace, cold start. Rates in 10^9 bytes a second,
-    inside the store's calls, summed over the clients; `wall_s` includes making and checking bytes.
+    """Holds the results of a replay. Hit ratios cover the whole trace, from a cold start.
+
+    Rates are in 10^9 bytes per second spent inside store calls, summed over the clients. `wall_s`
+    also includes generating and verifying the payloads.
     """
 
     block_bytes: int
@@ -100,20 +110,20 @@ class ReplayReport:
     clients: int
     nodes: int
     replicas: int
-    node_killed: bool  # once half of the requests were done
-    transport: str  # "local", or how the clients reached the node: "shm", "tcp", "cluster"
+    node_killed: bool  # `node_killed` is True if a node was killed halfway through the requests.
+    transport: str  # The transport is "local" for an embedded store, or "shm", "tcp" or "cluster".
     speed: float
     requests: int
     blocks: int
     distinct_blocks: int
     hit_blocks: int
-    ssd_blocks: int  # of those that matched: they were below memory then
+    ssd_blocks: int  # This many of the matched blocks were in the SSD tier.
     block_hit_ratio: float
     input_tokens: int
     hit_tokens: int
     token_hit_ratio: float
-    saved_gpu_s: float  # that computing the hit tokens again would take
-    saved_by: str  # the cost model that says so
+    saved_gpu_s: float  # Recomputing the hit tokens would have taken this much GPU time.
+    saved_by: str  # `saved_by` names the cost model behind `saved_gpu_s`.
     read_bytes: int
     written_bytes: int
     read_gb_per_s: float
@@ -122,36 +132,39 @@ class ReplayReport:
     get: Percentiles
     put: Percentiles
     evictions: int
-    orphaned: int | None  # evictions that left a child behind; None: over a node, not counted
+    # `orphaned` counts blocks evicted before their successor, but only for an embedded store.
+    orphaned: int | None
     blocks_left: int
     verified_bytes: int
     wrong_bytes: int
-    unread_blocks: dict[str, int]  # leased, yet not returned, by status
-    unstored_blocks: dict[str, int]  # neither stored nor there already, by status
+    unread_blocks: dict[str, int]  # Failed reads of leased blocks are counted by status.
+    unstored_blocks: dict[str, int]  # Failed puts are counted in blocks, by status.
     mismatches: tuple[Mismatch, ...]
-    late_ms_max: float | None  # furthest behind the trace's clock; None at speed 0
+    # `late_ms_max` is the worst lag behind the trace's schedule, or None at speed 0.
+    late_ms_max: float | None
     wall_s: float
-    repaired_bytes: int = 0  # copied between nodes after the kill
-    short_blocks: int = 0  # of replicas, in the end
+    repaired_bytes: int = 0  # Repair copied this many bytes after the node was killed.
+    short_blocks: int = 0  # This many blocks were still under-replicated at the end.
 
     @property
     def ok(self) -> bool:
-        """Every block the store leased came back, byte for byte; a killed node takes its along."""
+        """Returns whether no byte was corrupt and, unless a node was killed, no read failed."""
         return self.wrong_bytes == 0 and (self.node_killed or not self.unread_blocks)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values for JSON, `ok` included."""
+        """Returns the report, including `ok`, as a JSON-serialisable dict."""
         return {"ok": self.ok, **asdict(self)}
 
 
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
-    """Slots for the blocks that stay and for each client's longest chain on its way in.
+    """Sizes a node's pool for the cache capacity plus one longest prompt per client.
 
-    The reserve makes the difference: eviction stops at exactly `capacity_blocks`, however the slots
-    round up to whole frames. Unlimited: all distinct blocks fit and nothing is ever evicted.
+    All slots beyond `capacity_blocks` become the free reserve, so eviction stops at exactly that
+    capacity although the pool is rounded up to whole frames. With unlimited capacity, all distinct
+    blocks fit and nothing is evicted.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
-    if options.capacity_blocks:  # each node's share; without a bound each has room for everything
+    if options.capacity_blocks:  # Only a limited capacity is divided among the nodes.
         kept = -(-kept * options.replicas // options.nodes)
     wanted = kept + options.clients * summary.chain_blocks_max + UNLIMITED_RESERVE
     frames = _core.frames_for(wanted, options.block_bytes)
@@ -162,7 +175,7 @@ def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
 
 @contextmanager
 def ssd_options(options: ReplayOptions, summary: TraceSummary) -> Iterator[dict[str, Any]]:
-    """For a store whose disk has room for every block; its files go in the end."""
+    """Yields the store options for a temporary SSD tier that fits every block of the trace."""
     if options.ssd is None:
         yield {}
         return
@@ -176,10 +189,10 @@ def ssd_options(options: ReplayOptions, summary: TraceSummary) -> Iterator[dict[
 
 
 def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
-    """When each request is sent, in seconds from the start.
+    """Returns the send time of each request, in seconds from the start.
 
-    Traces stamp all requests of a tick alike: they are spread evenly over the time to the next
-    tick (the last one over the time since the tick before it), not sent as a burst.
+    Trace timestamps are coarse, so requests with equal timestamps are spread evenly up to the next
+    timestamp instead of being sent in a burst. The last group reuses the previous interval.
     """
     start_ms = requests[0].timestamp_ms
     due: list[float] = []
@@ -202,10 +215,10 @@ def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
 
 
 def deal(requests: Sequence[Request], clients: int) -> list[list[int]]:
-    """Indices of the requests of each client, ascending; the turns of one chat go to one client.
+    """Returns each client's request indices in order, keeping every chat on one client.
 
-    A trace names no chats. A request continues the one whose latest request ended in a whole block
-    that this chain contains, the deepest such; else it opens a chat, dealt to the client with the
+    Traces have no chat ids. A request continues a chat if it contains the last full block of that
+    chat's latest request, and the longest such match wins. A new chat goes to the client with the
     fewest blocks so far.
     """
     dealt: list[list[int]] = [[] for _ in range(clients)]
@@ -225,7 +238,7 @@ def deal(requests: Sequence[Request], clients: int) -> list[list[int]]:
 def plan(
     requests: Sequence[Request], options: ReplayOptions, summary: TraceSummary, salt: bytes = b""
 ) -> tuple[Work, list[list[Task]]]:
-    """What all clients have in common, and the tasks of each."""
+    """Returns the settings that all clients share, and the list of tasks for each client."""
     work = Work(
         block_bytes=options.block_bytes,
         generation=options.generation,
@@ -244,7 +257,7 @@ def plan(
 
 
 OpenStore: TypeAlias = Callable[..., AbstractContextManager[Any]]
-"""The seam to the store under test: `kvstore.open`, or something faulty."""
+"""`OpenStore` opens the store for a replay. Tests replace `kvstore.open` with a faulty store."""
 
 
 def replay(
@@ -254,11 +267,11 @@ def replay(
     progress: Callable[[], None] | None = None,
     open_store: OpenStore = kvstore.open,
 ) -> ReplayReport:
-    """Replays a trace through a new embedded store and reports; the store is closed on return.
+    """Replays a trace through a new embedded store, closes the store and returns the report.
 
-    `progress` is called after each request. Wrong bytes do not raise: see `ReplayReport.ok`.
-    Raises InvalidArgument for an empty trace, NotEnoughMemory if this machine lacks the memory, and
-    whatever the store raises.
+    Calls `progress` after each request. Corrupt data is reported by `ReplayReport.ok`, not by an
+    exception. Raises InvalidArgument for an empty trace, NotEnoughMemory if the pool does not fit,
+    and any error of the store.
     """
     if options.clients != 1 or options.nodes != 1:
         raise InvalidArgument("an embedded store has one client; several are processes over a node")
@@ -298,7 +311,7 @@ def replay(
 
 
 def percentiles_of(seconds: list[float]) -> Percentiles:
-    """Of calls that took so long."""
+    """Returns the percentiles, in microseconds, of call durations that are given in seconds."""
     if not seconds:
         return Percentiles(0, 0.0, 0.0, 0.0)
     p50, p90, p99 = (np.percentile(seconds, (50, 90, 99)) * 1e6).tolist()
@@ -306,7 +319,7 @@ def percentiles_of(seconds: list[float]) -> Percentiles:
 
 
 def _rate(amounts: Sequence[int], seconds: Sequence[float]) -> float:
-    """10^9 a second: the sum of what each client reached while it was in the calls."""
+    """Returns the sum of the clients' throughputs in GB/s, given each one's bytes and call time."""
     pairs = zip(amounts, seconds, strict=True)
     return sum(amount / spent for amount, spent in pairs if spent > 0) / 1e9
 
@@ -322,7 +335,7 @@ def make_report(
     blocks_left: int,
     wall_s: float,
 ) -> ReplayReport:
-    """The figures of all clients in one."""
+    """Combines the counters of all clients into one report."""
     hit_blocks = sum(tally.hit_blocks for tally in tallies)
     hit_tokens = sum(tally.hit_tokens for tally in tallies)
     read = [tally.hit_blocks * options.block_bytes for tally in tallies]

@@ -1,4 +1,4 @@
-"""A request, as every trace and workload has it."""
+"""Defines the request type that all traces and workloads share."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-BLOCK_TOKENS: Final = 512  # of Mooncake's traces, and of those that kvstore makes or records
+# Mooncake's traces use this block size, as do the traces that kvstore generates or records.
+BLOCK_TOKENS: Final = 512
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Lengths are in tokens. `hash_ids` has an id for each block of the input, the last block
-    possibly partial. An id stands for the block and everything before it, so an equal id means an
-    equal prefix. All requests of a trace have the same `block_tokens`.
+    """Describes one request of a trace, with lengths in tokens.
+
+    `hash_ids` has one id per input block, including a partial last block. An id covers its block
+    and everything before it, so equal ids mean equal prefixes. All requests of a trace have the
+    same `block_tokens`.
     """
 
     timestamp_ms: int

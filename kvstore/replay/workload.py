@@ -1,9 +1,8 @@
-"""Workloads: requests that are made from a seed, counted, and written as a trace.
+"""Generates synthetic traces from a seed, summarises traces, and writes them to files.
 
-A written trace has the JSONL form of the Mooncake project's open traces: one object a line, with
-`timestamp` (ms from the start), `input_length`, `output_length` and `hash_ids`, as in `Request`.
-
-Pure: no store, clock or thread. Equal seeds give equal traces, as long as numpy draws alike.
+Files use the JSONL format of Mooncake's public traces. Each line has `timestamp` (ms from the
+start), `input_length`, `output_length` and `hash_ids`, as in `Request`. Equal seeds give equal
+traces, as long as numpy's random streams do not change.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from kvstore.replay.request import Request as Request
 from kvstore.replay.trace.chains import count_distinct
 from kvstore.replay.trace.reader import TraceOptions, load_trace
 
-REQUESTS_MAX: Final = 100_000_000  # of a made trace
+REQUESTS_MAX: Final = 100_000_000  # A generated trace has at most this many requests.
 
 
 @dataclass(frozen=True, slots=True)
 class TraceSummary:
-    """What is true of a trace before anything is replayed. `hit_ratio_max` is by blocks."""
+    """Holds the statistics of a trace that can be computed without replaying it."""
 
     requests: int
     blocks: int
@@ -44,12 +43,12 @@ class TraceSummary:
 
     @property
     def hit_ratio_max(self) -> float:
-        """Block hit ratio of a store that never evicts: each distinct block misses once."""
+        """Returns the block hit ratio of an unlimited cache, in which each block misses once."""
         return 1.0 - self.distinct_blocks / self.blocks if self.blocks else 0.0
 
 
 def summarize(requests: Sequence[Request]) -> TraceSummary:
-    """Counts a trace. Raises InvalidArgument if it has no request."""
+    """Computes a trace's statistics. Raises InvalidArgument if the trace is empty."""
     if not requests:
         raise InvalidArgument("a trace needs at least one request")
     return TraceSummary(
@@ -63,27 +62,24 @@ def summarize(requests: Sequence[Request]) -> TraceSummary:
     )
 
 
-# ---- traces in files -----------------------------------------------------------------------------
-
-
 def read_trace(path: str | os.PathLike[str]) -> Iterator[Request]:
-    """The requests of a trace with blocks of 512 tokens, which the cluster simulator needs.
+    """Yields a trace's requests with 512-token blocks, which the cluster simulator requires.
 
-    Raises InvalidArgument as `load_trace` does.
+    Raises InvalidArgument if the file is invalid or has another block size.
     """
     yield from load_trace(path, TraceOptions(block_tokens=BLOCK_TOKENS)).requests
 
 
 def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> int:
-    """Writes requests as JSONL, compressed if the name ends in `.gz`; returns the rows written.
+    """Writes requests as JSONL, gzipped if the name ends in `.gz`. Returns the number of rows.
 
-    Equal requests give equal bytes (gzip carries no time or name). The file appears when complete.
-    Raises InvalidArgument if it cannot be written.
+    The file appears atomically. Equal requests give equal bytes, because the gzip header has no
+    time or name. Raises InvalidArgument if the file cannot be written.
     """
     target = Path(path)
     rows = 0
     try:
-        # A folder, a device or a pipe of that name is no file to be replaced.
+        # The final rename must not replace a folder, a device or a pipe.
         if not target.name or (target.exists() and not target.is_file()):
             raise InvalidArgument(f"{target}: not a regular file; name a file to write")
         part = target.with_name(target.name + ".part")
@@ -109,33 +105,38 @@ def write_trace(path: str | os.PathLike[str], requests: Iterable[Request]) -> in
     except OSError as error:
         raise InvalidArgument(f"{target}: {error.strerror or error}") from error
     finally:
-        with suppress(OSError):  # It has its name now, or was never made.
+        with suppress(OSError):  # The temporary file may have been renamed, or never created.
             part.unlink()
     return rows
 
 
-# ---- making a trace ------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """The shape of a made trace. Lengths in tokens; the defaults hit about .58 by blocks
-    with unlimited memory and .37 with a fifth of what that takes."""
+    """Holds the parameters of a synthetic trace, with lengths in tokens.
 
-    rate_per_s: float = 4.0  # Poisson arrivals of all requests together
-    tool_share: float = 0.2  # of requests; the published tool and agent mix has .54
-    tools: int = 6  # distinct shared tool prompts, the first the most called (1/rank)
-    tool_prompt_tokens: tuple[int, int] = (2_560, 6_144)  # 5 and 12 blocks, as in the paper's mix
-    tool_own_tokens: int = 900  # mean of the call's own part
+    The defaults give a block hit ratio of about 0.58 if all blocks fit in the cache, and 0.37 if a
+    fifth of them fit.
+    """
+
+    rate_per_s: float = 4.0  # Requests of all kinds arrive as one Poisson process at this rate.
+    # This share of requests are tool calls; Mooncake's published tool and agent mix has 0.54.
+    tool_share: float = 0.2
+    # There are this many shared tool prompts, with popularity proportional to 1/rank.
+    tools: int = 6
+    # Tool prompts have 5 to 12 blocks, as in the Mooncake paper's workload.
+    tool_prompt_tokens: tuple[int, int] = (2_560, 6_144)
+    tool_own_tokens: int = 900  # A tool call adds this many unique tokens on average.
     tool_output_tokens: tuple[int, int] = (3, 50)
-    system_prompts: int = 3  # distinct, each in front of many chats
-    system_prompt_tokens: tuple[int, int] = (400, 1_800)  # below one block: shares nothing
-    open_chats: int = 120  # going on at a time: what sits between two turns of one of them
-    first_tokens: int = 4_500  # mean of a chat's first question, documents included
-    turn_tokens: int = 1_200  # mean of each later question
-    output_tokens: int = 350  # mean answer of a chat; becomes history
-    turns: float = 4.0  # mean number of turns of a chat
-    input_tokens_max: int = 32_768  # a chat that would grow past it is over
+    system_prompts: int = 3  # All chats share this many distinct system prompts.
+    # A system prompt that is shorter than one block produces no shared blocks.
+    system_prompt_tokens: tuple[int, int] = (400, 1_800)
+    # The number of concurrent chats sets the reuse distance between a chat's turns.
+    open_chats: int = 120
+    first_tokens: int = 4_500  # A chat's first question has this mean length, including documents.
+    turn_tokens: int = 1_200  # Each later question of a chat has this mean length.
+    output_tokens: int = 350  # A chat's answers have this mean length, and join its history.
+    turns: float = 4.0  # A chat has this many turns on average.
+    input_tokens_max: int = 32_768  # A chat ends when its history reaches this length.
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -161,14 +162,14 @@ class Workload:
 
 @dataclass(slots=True)
 class _Prompt:
-    """Text that only grows. `full_ids` names its whole blocks, as many as were ever asked for."""
+    """Represents a growing prompt. `full_ids` has the ids assigned to its full blocks so far."""
 
     tokens: int
     full_ids: list[int] = field(default_factory=list)
 
 
 class _Generator:
-    """Draws requests one after the other. Every draw comes from one PCG64, in one order."""
+    """Generates requests one at a time, drawing from a single PCG64 stream in a fixed order."""
 
     def __init__(self, seed: int, workload: Workload) -> None:
         self.random = np.random.Generator(np.random.PCG64(seed))
@@ -176,7 +177,7 @@ class _Generator:
         self.next_id = 0
         self.tools = self._shared_prompts(workload.tools, workload.tool_prompt_tokens)
         self.systems = self._shared_prompts(workload.system_prompts, workload.system_prompt_tokens)
-        self.chats: list[_Prompt] = []  # open ones
+        self.chats: list[_Prompt] = []  # Open chats wait here for their next turn.
 
     def request(self, timestamp_ms: int) -> Request:
         if self.random.random() < self.shape.tool_share:
@@ -219,7 +220,7 @@ class _Generator:
         return [_Prompt(int(length)) for length in lengths]
 
     def _shared_ids(self, prompt: _Prompt) -> list[int]:
-        """A copy to go on from: a shared prompt shares its whole blocks, never its last part."""
+        """Returns a copy of the ids of a shared prompt's full blocks, for a request to extend."""
         self._name_full_blocks(prompt)
         return list(prompt.full_ids)
 
@@ -227,7 +228,8 @@ class _Generator:
         self._name_full_blocks(prompt)
         if prompt.tokens % BLOCK_TOKENS == 0:
             return tuple(prompt.full_ids)
-        return (*prompt.full_ids, self._take_id())  # a partial block is overtaken by the next turn
+        # A partial last block gets a single-use id, because the next turn changes its content.
+        return (*prompt.full_ids, self._take_id())
 
     def _name_full_blocks(self, prompt: _Prompt) -> None:
         while len(prompt.full_ids) < prompt.tokens // BLOCK_TOKENS:
@@ -245,15 +247,16 @@ class _Generator:
         )
 
     def _length(self, mean: int) -> int:
-        """Log-normal with sigma 1, at least one token: long tails, as request lengths have."""
+        """Draws a positive log-normal length, because real request lengths have a long tail."""
         return max(1, round(float(self.random.lognormal(np.log(mean) - 0.5, 1.0))))
 
 
 def make_trace(seed: int, requests: int, workload: Workload | None = None) -> list[Request]:
-    """A made trace of `requests` rows: growing chats behind shared system prompts, and tool calls
-    with long shared prompts and short outputs, arriving as one Poisson process.
+    """Generates a trace of `requests` rows with Poisson arrivals.
 
-    Deterministic: the same seed, count and workload give the same rows. Raises InvalidArgument.
+    The trace mixes growing chats that share system prompts, and tool calls with long shared prompts
+    and short outputs. Equal arguments give equal traces. Raises InvalidArgument for an invalid seed
+    or count.
     """
     if not 1 <= requests <= REQUESTS_MAX:
         raise InvalidArgument(f"a trace has 1 to {REQUESTS_MAX:,} requests, not {show(requests)}")

@@ -1,6 +1,8 @@
-"""The one reader of traces and request logs. Start at `reader.load_trace`.
+"""Reads traces and request logs in all supported formats. The entry point is `reader.load_trace`.
 
-    file → `rows` → `forms` (with `chats` and `text`) → `times`, `blocks` and `chains` → requests
+1. `rows` streams the file as JSON or CSV rows.
+2. `forms` turns each row into requests, using `chats` and `text` for prompts.
+3. `times`, `blocks` and `chains` determine the arrival times, the block size and the block ids.
 
-Only ids and lengths outlive a row. No error or warning quotes a prompt.
+Only ids and lengths are kept of a prompt, and no error or warning quotes one.
 """

@@ -1,4 +1,4 @@
-"""The size of a trace's blocks."""
+"""Infers a trace's block size from its prompt lengths and its numbers of block ids."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ BLOCK_TOKENS_MAX: Final = 1 << 16
 
 
 def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
-    """The one size that fits every row's length and number of ids. Raises InvalidArgument.
+    """Returns the block size that fits every row's length and number of ids.
 
-    A file has an id for each partial last block, or for none. Of several sizes that fit,
-    Mooncake's is taken, else the only power of two.
+    Either all partial last blocks of a file have an id, or none has. If several sizes fit, 512
+    (Mooncake's) is preferred, and then a unique power of two. Raises InvalidArgument if no size
+    fits or the size remains ambiguous.
     """
     sizes = range(given, given + 1) if given else range(1, BLOCK_TOKENS_MAX + 1)
     with_partial = without = sizes

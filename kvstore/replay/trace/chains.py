@@ -1,7 +1,7 @@
-"""The ids of a trace's blocks, each of which stands for its whole prefix.
+"""Assigns each block of a trace an id that identifies its whole prefix.
 
-The prompts form a tree whose edges are runs of consecutive numbers. A request keeps only where its
-prompt ends, so memory follows the distinct blocks.
+The prompts form a radix tree whose edges are runs of consecutive ids. A request stores only where
+its prompt ends in the tree, so memory grows with the number of distinct blocks.
 """
 
 from __future__ import annotations
@@ -22,15 +22,21 @@ CHAIN_BLOCKS_MAX: Final = 1 << 20
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Run:
-    """It follows the first `depth` blocks of a prompt, which end in `parent`."""
+    """Represents an edge of the prefix tree: a run of blocks with consecutive ids.
+
+    The run starts at block index `depth` of a prompt, and `parent` contains the block before it.
+    """
 
     parent: _Run | None
     depth: int
-    first: int  # the number of its first block
+    first: int  # `first` is the id of the run's first block.
 
 
 class Chain(Sequence[int]):
-    """The ids of one prompt. It compares as their tuple; to index it often, make that first."""
+    """Represents one prompt's block ids compactly, and compares equal to the tuple of these ids.
+
+    Indexing takes linear time, so convert the chain to a tuple for repeated access.
+    """
 
     __slots__ = ("_length", "last_run")
 
@@ -40,7 +46,7 @@ class Chain(Sequence[int]):
         self.last_run, self._length = run, length
 
     def runs(self) -> Iterator[tuple[_Run, int]]:
-        """From the last to the first, each with how many of its blocks the prompt has."""
+        """Yields (run, number of its blocks in this prompt), from the last run to the first."""
         run, end = self.last_run, self._length
         while run is not None:
             yield run, end - run.depth
@@ -73,7 +79,7 @@ class Chain(Sequence[int]):
 
 
 def count_distinct(chains: Sequence[Iterable[int]]) -> int:
-    """The blocks of these prompts of one trace. For a trace that was read it lists none."""
+    """Counts the distinct blocks in one trace's prompts, without expanding `Chain` objects."""
     read = [chain for chain in chains if isinstance(chain, Chain)]
     if len(read) < len(chains):
         return len(set(itertools.chain.from_iterable(chains)))
@@ -82,7 +88,7 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            if before:  # The runs before it have been counted.
+            if before:  # This run was visited earlier, so its ancestors are already counted.
                 break
     return sum(used.values())
 
@@ -93,16 +99,19 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # By the number of the block before it and its first id in the file: a run and its ids.
+        # The edges of the prefix tree are keyed by (parent block's number, next id in the file).
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
-        # Of each session: its first id in the file, its whole blocks, and its tokens so far.
+        # `_sessions` maps each session to (first id in the file, full blocks, token count).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
 
     def next(self, turn: Turn) -> tuple[int, Chain]:
-        """The whole prompt's tokens and ids. REQUIRES: turns come in the order of arrival."""
+        """Returns the length and block ids of a turn's full prompt, including session history.
+
+        REQUIRES: Turns are passed in the order of their arrival.
+        """
         head, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
-        # Some tools write delays beside whole prompts, which begin as their session did.
+        # A row that repeats its session's first block is a full prompt, even if it has a delay.
         if turn.adds and tokens and not (ids and ids[:1] == head):
             tokens += turn.input_length
         else:
@@ -113,7 +122,7 @@ class Chains:
             raise InvalidArgument(
                 f"{self._name}:{turn.line}: a prompt of over {CHAIN_BLOCKS_MAX} blocks"
             )
-        if num_blocks > len(chain):  # No earlier request has a block that the file does not name.
+        if num_blocks > len(chain):  # Blocks without an id in the file are treated as new.
             chain = Chain(self._append(chain.last_run, len(chain), num_blocks), num_blocks)
         if turn.session is not None:
             whole = Chain(chain.last_run, tokens // self._block_tokens)
@@ -121,7 +130,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """These blocks after `parent`, which is negative for a scope's root."""
+        """Returns the chain for the file ids `ids`, and adds any missing blocks to the tree.
+
+        The walk starts after the block `parent`. A negative `parent` is the root of an id scope.
+        """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):
             fork = parent, ids.item(depth)

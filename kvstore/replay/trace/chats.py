@@ -1,4 +1,4 @@
-"""A row's chat as the messages that an engine would render, whichever API or data set it is of."""
+"""Normalises chats from different APIs and datasets to the messages that an engine would render."""
 
 from __future__ import annotations
 
@@ -17,23 +17,27 @@ _ROLES: Final = {
     "human": "user",
     "developer": "system",
 }
-_DROPPED_HEADER: Final = "x-anthropic-billing-header"  # vLLM drops it: it differs in each request.
+# vLLM drops system text that starts with this marker, because it differs in every request.
+_DROPPED_HEADER: Final = "x-anthropic-billing-header"
 
 
 class Message(NamedTuple):
-    """Each part is text, or any other JSON."""
+    """Holds one chat message, whose parts are strings or other JSON values."""
 
     role: str
     parts: list[Any]
 
 
 def messages_of(row: Row, field: str, unread: Unread) -> list[Message]:
-    """The tools and instructions, and then the messages in `field`. Raises BadRow."""
+    """Returns the messages in `row[field]`, preceded by the row's tools and system prompt.
+
+    Raises BadRow if the messages are malformed.
+    """
     return _after_preamble(row, [_message(each, field, unread) for each in objects(row, field)])
 
 
 def question_of(row: Row, text: str) -> list[Message]:
-    """The same for a row that has one question."""
+    """Returns one user message with `text`, preceded by the row's tools and system prompt."""
     return _after_preamble(row, [Message("user", [text])])
 
 
@@ -48,7 +52,7 @@ def _message(message: Row, field: str, unread: Unread) -> Message:
     role = _ROLES.get(role, role)
     if field == "conversations" and not message.keys() & {"value", "content", *_CALLS}:
         raise BadRow("a message of conversations has no value")
-    if speaker is None:  # The Responses API has calls and their results between the messages.
+    if speaker is None:  # In the Responses API, tool calls and their results have no role.
         if "type" not in message:
             unread.note(message, ("text", "content", "value"))
         return Message(role, [message])
@@ -64,7 +68,10 @@ def _parts(content: Any, role: str) -> list[Any]:
 
 
 def _rendered(part: Any) -> Any:
-    """Clients move `cache_control` from turn to turn, and no template shows it."""
+    """Returns the content of a message part that a chat template would render.
+
+    `cache_control` is dropped, because templates ignore it and clients move it between turns.
+    """
     if not isinstance(part, dict):
         return part
     if isinstance(part.get("text"), str):

@@ -1,4 +1,4 @@
-"""Dates as logs and spreadsheets write them. One without a time zone is in UTC."""
+"""Parses the date formats of logs and spreadsheets. A date without a time zone is taken as UTC."""
 
 from __future__ import annotations
 
@@ -25,14 +25,20 @@ _DATES: Final = [re.compile(_WEEKDAY + day + _TIME) for day in _DAYS]
 
 
 class EitherDate(NamedTuple):
-    """The readings of a date such as 01/02/2026 that exist. The whole file decides between them."""
+    """Holds both interpretations of a date such as 01/02/2026, with None for an invalid one.
+
+    The file's other dates later decide whether the day or the month comes first.
+    """
 
     day_first: datetime | None
     month_first: datetime | None
 
 
 def read_date(text: str) -> datetime | EitherDate | None:
-    """None if it is not spelt as a date and a time. Raises ValueError and OverflowError."""
+    """Parses a date with a time of day. Returns None if `text` is in no known format.
+
+    Raises ValueError or OverflowError if a field is out of range.
+    """
     text = " ".join(text.lower().split())
     found = next(filter(None, (pattern.fullmatch(text) for pattern in _DATES)), None)
     if found is None:

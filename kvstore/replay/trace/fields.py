@@ -1,4 +1,4 @@
-"""The values of a row's fields, also where they were saved as text. Each raises `BadRow`."""
+"""Reads typed values from a trace row, even if saved as text. Invalid values raise `BadRow`."""
 
 from __future__ import annotations
 
@@ -12,48 +12,49 @@ from kvstore.config import show
 from kvstore.replay.trace.dates import EitherDate, read_date
 from kvstore.replay.trace.rows import Cell, Row
 
-NUMBER_MAX: Final = 1 << 53  # of tokens or milliseconds; from here on a float has lost digits
+NUMBER_MAX: Final = 1 << 53  # Counts and times are limited to what a float represents exactly.
 TIME_MAX: Final = 1 << 63
 _NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40}))?(?:[eE]([+-]?\d\d?))?\s*")
 _NO_PROMPT: Final = re.compile(r"[\d\s.,:/+\-TZEeAPM]{,40}")
 
 
 class BadRow(Exception):
-    """What is wrong with a row. The reader adds the file and the line."""
+    """Signals an invalid trace row. The reader adds the file name and line number."""
 
 
 def first_of(row: Row, *names: str) -> str | None:
-    """The first of these fields that the row has."""
+    """Returns the first of `names` that is set in the row, or None."""
     return next((name for name in names if row.get(name) is not None), None)
 
 
 def nested(value: Any) -> Any:
-    """A list or an object, which a table has as JSON in a cell; any other value as it is."""
+    """Decodes a CSV cell that holds a JSON list or object. Returns any other value unchanged."""
     if isinstance(value, Cell) and value.lstrip().startswith(("[", "{")):
         try:
             return json.loads(value)
         except (ValueError, RecursionError):
-            return value  # A prompt may begin with a bracket.
+            return value  # A plain-text prompt may also begin with a bracket.
     return value
 
 
 def is_number(value: Any) -> bool:
-    """Also as text."""
+    """Returns whether `value` is a number, or a string that spells one."""
     return type(_number(value)) in (int, float)
 
 
 def count(row: Row, name: str) -> int:
-    """A whole number of tokens."""
+    """Returns a field as a non-negative integer, such as a token count."""
     value = _number(row.get(name))
     if value is None:
         raise BadRow(f"{name} is missing")
-    if type(value) is not int or not 0 <= value <= NUMBER_MAX:  # bool is an int, and no count
+    # The exact type is checked, because `isinstance` would accept a bool as an int.
+    if type(value) is not int or not 0 <= value <= NUMBER_MAX:
         raise BadRow(f"{name} must be a whole number >= 0, not {_shown(value)}")
     return value
 
 
 def ids(row: Row, name: str) -> list[int]:
-    """A list of whole numbers, of any size and sign."""
+    """Returns a field as a list of integers of any size and sign."""
     values = nested(row.get(name))
     if not isinstance(values, list):
         raise BadRow(f"{name} {'is missing' if values is None else 'must be a list'}")
@@ -65,7 +66,7 @@ def ids(row: Row, name: str) -> list[int]:
 
 
 def block_ids(row: Row, name: str) -> array[int]:
-    """The same in 8 bytes each. A wider id is replaced by a hash."""
+    """Returns a field as an array of 64-bit ids. An id that does not fit is replaced by a hash."""
     values = ids(row, name)
     try:
         return array("q", values)
@@ -75,7 +76,7 @@ def block_ids(row: Row, name: str) -> array[int]:
 
 
 def objects(row: Row, name: str) -> list[Row]:
-    """A list of JSON objects."""
+    """Returns a field as a list of JSON objects."""
     values = nested(row[name])
     if not isinstance(values, list) or not all(isinstance(each, dict) for each in values):
         raise BadRow(f"{name} must be a list of objects")
@@ -83,7 +84,7 @@ def objects(row: Row, name: str) -> list[Row]:
 
 
 def duration(row: Row, name: str) -> float:
-    """A number of at least 0, in a unit that is not known yet."""
+    """Returns a field as a non-negative number, whose time unit is determined later."""
     value = float(row[name]) if lacks_digits(row.get(name)) else _number(row.get(name))
     if not is_number(value) or not 0 <= value < TIME_MAX:
         raise BadRow(f"{name} must be a number >= 0, not {_shown(value)}")
@@ -91,7 +92,7 @@ def duration(row: Row, name: str) -> float:
 
 
 def moment(row: Row, name: str) -> float | datetime | EitherDate:
-    """A number as `duration` reads it, or a date."""
+    """Returns a timestamp field, as either a non-negative number or a date."""
     value = row[name]
     if not isinstance(value, str) or _NUMBER.fullmatch(value):
         return duration(row, name)
@@ -107,13 +108,13 @@ def moment(row: Row, name: str) -> float | datetime | EitherDate:
 
 
 def lacks_digits(value: Any) -> bool:
-    """Whether it is text such as 1.76E+15, which a spreadsheet may have rounded."""
+    """Returns whether `value` is text such as 1.76E+15, which a spreadsheet may have rounded."""
     found = _NUMBER.fullmatch(value) if isinstance(value, str) else None
     return found is not None and int(found[2] or 0) > len(found[1] or "")
 
 
 def _number(value: Any) -> Any:
-    """1024.0 and "1024" are 1024. What is no number stays as it is."""
+    """Parses numeric text, and turns whole floats into ints. Returns other values unchanged."""
     found = _NUMBER.fullmatch(value) if isinstance(value, str) else None
     if found and not lacks_digits(value):
         value = float(value) if found[1] or found[2] else int(value)
@@ -122,7 +123,7 @@ def _number(value: Any) -> Any:
 
 
 def _shown(value: Any) -> str:
-    """A value in the wrong column may be a prompt, which no message may quote."""
+    """Formats a value for an error message, hiding any text that could be part of a prompt."""
     if isinstance(value, str):
         return show(str(value)) if _NO_PROMPT.fullmatch(value) else "text"
     return f"a {type(value).__name__}" if isinstance(value, list | dict) else show(value)

@@ -1,4 +1,4 @@
-"""What each form of trace says about a request. A row's fields tell its form."""
+"""Detects the trace format ("form") of each row from its fields, and extracts its requests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore.replay.trace.rows import NO_PREFIXES, Cell, Row
 from kvstore.replay.trace.text import Tokens
 from kvstore.replay.trace.unread import Unread
 
-LOG_BLOCK_TOKENS: Final = 16  # vLLM's default
+LOG_BLOCK_TOKENS: Final = 16  # Logged prompts are cut into blocks of vLLM's default size.
 BAILIAN_BLOCK_TOKENS: Final = 16
 
 BLOCK_FIELDS: Final = ("hash_ids", "keys", "requests")
@@ -25,11 +25,13 @@ _TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids", "input_tok
 _CHAT_FIELDS: Final = ("messages", "conversations")
 _TEXT_FIELDS: Final = ("prompt", "text_input", "input", "text", "instruction")
 PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, *_CHAT_FIELDS, *_TEXT_FIELDS)
-_ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")  # from the outside in
+# These fields can wrap the actual request, and are listed from the outermost to the innermost.
+_ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
 NO_PROMPT_FIELD: Final = f"{NO_PREFIXES}; a row needs one of {', '.join(PROMPT_FIELDS)}"
 
-_TIME_FIELDS: Final = {  # with the unit that the name implies
+# `_TIME_FIELDS` maps each timestamp field to the unit that its name implies, if any.
+_TIME_FIELDS: Final = {
     **{
         f"{name}_{of}": of
         for name in ("timestamp", "arrival_time")
@@ -38,7 +40,8 @@ _TIME_FIELDS: Final = {  # with the unit that the name implies
     **dict.fromkeys(("timestamp", "time", "created", "created_at", "arrival_time"), ""),
 }
 _OUTPUT_FIELDS: Final = ("output_length", "output_len", "output_toks")
-_USAGE_FIELDS: Final = ("output_tokens", "completion_tokens")  # Each has a count, or the tokens.
+# Each of these fields holds either the number of output tokens or a list of them.
+_USAGE_FIELDS: Final = ("output_tokens", "completion_tokens")
 _REQUEST_FIELDS: Final = (
     *("max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens"),
     "continue_final_message",
@@ -46,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# Ids have everything in them that any text of their row could add.
+# Block or token ids already cover the whole prompt, so a row's text fields need no warning.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
@@ -54,26 +57,32 @@ _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
 
 @dataclass(slots=True, kw_only=True)
 class Turn:
-    """A request as its file has it. Block size and unit of time may not be known yet."""
+    """Holds one request as read from the file, before the block size and time unit are resolved."""
 
     form: str
     line: int = 0
     input_length: int
     output_length: int | None
-    ids: Sequence[int] | None  # Each names a block's content or its prefix. None shares nothing.
+    # Each id identifies a block's content or its whole prefix; None means that no block is shared.
+    ids: Sequence[int] | None
     block_tokens: int = 0
-    scope: int = 0  # Equal ids of different scopes are different blocks.
+    scope: int = 0  # Equal ids in different scopes refer to different blocks.
     time: float | datetime | EitherDate | None = None
     is_time_assumed: bool = False
     unit: str = ""
-    usual_unit: str = ""  # of the form, unless the times are Unix times
+    # `usual_unit` is the format's default time unit, used unless the values look like Unix times.
+    usual_unit: str = ""
     session: str | None = None
-    delay: float | None = None  # after the session's last turn
-    adds: bool | None = False  # It has only what is new since that turn. None leaves that open.
+    delay: float | None = None  # The delay is measured from the session's previous turn.
+    # True means that the row has only the tokens added since the previous turn; None is undecided.
+    adds: bool | None = False
 
 
 class Forms:
-    """Reads the rows of one file. Prompts are cut into blocks of `block_tokens`, if it is given."""
+    """Converts the rows of one file to requests.
+
+    Text and token prompts are cut into blocks of `block_tokens`, by default LOG_BLOCK_TOKENS.
+    """
 
     def __init__(
         self, tokens: Tokens, block_tokens: int | None, warn: Callable[[str], None]
@@ -84,16 +93,17 @@ class Forms:
         self._first_model: Any = None
         self._rows = 0
         self._scopes: dict[tuple[int, str], int] = {}
-        self._logged_chats: set[int] = set()  # a hash of each row that has ended with an answer
+        # Hashes of the chats seen so far detect a later row that continues one of them.
+        self._logged_chats: set[int] = set()
         self.unread = Unread()
 
     def turns(self, row: Row) -> Iterator[Turn]:
-        """The requests of a row, in order. Raises BadRow."""
+        """Yields the requests of one row in order. Raises BadRow if the row is invalid."""
         self._rows += 1
         row = _unwrapped(row)
         field = first_of(row, *PROMPT_FIELDS)
         if field and self._rows == 1 and fields.is_number(row[field]):
-            field = None  # A column such as "input" may hold lengths.
+            field = None  # A numeric column named like "input" holds lengths, not prompts.
         if field in ("input", "text") and _is_alpaca(row):
             field = "instruction"
         if field is None and row.get("input_length") is not None:
@@ -125,8 +135,11 @@ class Forms:
             self._warn("the rows name several models, but are taken to go to one")
 
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
-        """kv-cache-tester has a conversation in a row. A subagent's times count from its own start
-        or from the conversation's: whichever puts its first request nearer to its start."""
+        """Yields the requests of a kv-cache-tester conversation, including those of subagents.
+
+        A subagent's times may be relative to its own start or to the conversation's. The reader
+        picks the interpretation that puts the subagent's first request closer to its start.
+        """
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
         origin_s = 0.0 if min(times_s, default=0) > start_s / 2 else start_s
@@ -181,17 +194,19 @@ class Forms:
                 yield from self._whole_chat(row, field, messages)
                 return
             prompts = [("chat requests", self._prompt_of(messages))]
-        elif isinstance(first, list | str) and not fields.is_number(first):  # It is a batch.
+        # A list of strings or of token lists is a batch of prompts.
+        elif isinstance(first, list | str) and not fields.is_number(first):
             prompts = [self._prompt(row | {field: each}, field) for each in value]
         else:
             prompts = [self._prompt(row, field)]
         for form, tokens in prompts:
             turn = self._turn(form, len(tokens), self._ids(tokens), _output_length(row))
-            turn.adds = field == "text_input" or row.get("message_mode") == "delta"  # AIPerf's
+            # AIPerf's `text_input` and "delta" rows contain only the new part of a conversation.
+            turn.adds = field == "text_input" or row.get("message_mode") == "delta"
             yield self._timed(turn, row)
 
     def _prompt(self, row: Row, field: str) -> tuple[str, list[int]]:
-        """The form and the tokens of a prompt that is no list of messages."""
+        """Returns the format name and the tokens of a prompt that is given as text or token ids."""
         text = row[field]
         if field in _TOKEN_FIELDS or isinstance(nested(text), list):
             return "a log of token ids", fields.ids(row, field)
@@ -215,12 +230,15 @@ class Forms:
         return tokens if continues else tokens + self._tokens.opening("assistant")
 
     def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
-        """Each answer was a request, and so is a question that is left open. A log may have a row
-        for each answer, so a row of messages that continues another has only the later requests."""
+        """Expands a full chat into one request per answer, plus one for a final open question.
+
+        A log may repeat the growing chat after every answer. A row that continues an earlier row
+        therefore yields only its new requests.
+        """
         form = "ShareGPT's form" if field == "conversations" else "whole chats"
         size, opening = self._block_tokens, self._tokens.opening("assistant")
         turns: list[Turn] = []
-        rest: list[int] = []  # the tokens after the history's whole blocks
+        rest: list[int] = []  # `rest` has the tokens after the last full block of the chat history.
         whole, asked, so_far = array("q"), False, hash(str(row.get("cache_salt")))
         for message in [*messages, None]:
             tokens = []
@@ -276,7 +294,7 @@ class Forms:
 
 
 def _unwrapped(row: Row) -> Row:
-    """A gateway or a batch file has the request inside the row, as an object or as its JSON."""
+    """Unwraps a request that a gateway log or batch file has nested inside the row."""
     for name in _ENVELOPES:
         value = row.get(name)
         if isinstance(inner := nested(Cell(value) if isinstance(value, str) else value), dict):
@@ -299,7 +317,7 @@ def _output_length(row: Row) -> int | None:
     if name := first_of(row, *_OUTPUT_FIELDS):
         return fields.count(row, name)
     if name := first_of(row, *_USAGE_FIELDS):
-        with suppress(BadRow):  # A log may have -1 there for a request that has failed.
+        with suppress(BadRow):  # A log may give -1 output tokens for a failed request.
             tokens = nested(row[name])
             return len(tokens) if isinstance(tokens, list) else fields.count(row, name)
     return None

@@ -1,4 +1,4 @@
-"""Reads a trace of any form that `docs/traces.md` lists."""
+"""Loads a trace in any of the formats that `docs/traces.md` lists."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from kvstore.replay.trace.times import UNIT_MS, arrivals_ms, busy_s
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TraceOptions:
-    """What a file may not say itself. Checked when made: raises InvalidArgument."""
+    """Supplies settings that a trace file may lack. Raises InvalidArgument for invalid values."""
 
     block_tokens: int | None = None
-    time_unit: str | None = None  # of times and delays that are numbers
-    rate: float | None = None  # requests or sessions that begin in a second, without times
-    model: ModelFiles | None = None  # whose tokenizer reads prompts
+    time_unit: str | None = None  # The unit applies to numeric timestamps and delays.
+    # In a trace without timestamps, this many requests or sessions start per second.
+    rate: float | None = None
+    model: ModelFiles | None = None  # This model's tokenizer is used for text prompts.
 
     def __post_init__(self) -> None:
         if self.block_tokens is not None and not 1 <= self.block_tokens <= BLOCK_TOKENS_MAX:
@@ -38,13 +39,17 @@ class TraceOptions:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """At least one request, in the order of arrival. `found` names form, block size and unit."""
+    """Holds a loaded trace, which has at least one request and is sorted by arrival.
+
+    `found` describes the detected format, block size and time unit for the user.
+    """
 
     requests: list[Request]
     block_tokens: int
     found: str
     warnings: tuple[str, ...]
-    busy_s: float | None = None  # Times that the reader has assumed do not count in it.
+    # `busy_s` is how long requests kept arriving, ignoring long pauses and guessed arrival times.
+    busy_s: float | None = None
 
 
 def load_trace(
@@ -54,10 +59,10 @@ def load_trace(
     *,
     compact: bool = False,
 ) -> Trace:
-    """Reads the file once. `advance` is as for `read_rows`. With `compact`, each `hash_ids` is a
-    `Chain` in place of a tuple, and takes no memory for its ids.
+    """Loads a trace in one pass over the file, calling `advance` PROGRESS_STEPS times.
 
-    Raises InvalidArgument with the file, the line and the cause, or with the flag that is needed.
+    With `compact`, each `hash_ids` is a `Chain`, which unlike a tuple needs no memory per id.
+    Raises InvalidArgument with the file, the line and the cause, or with the missing flag.
     """
     name, options = os.fspath(path), options or TraceOptions()
     warnings: dict[str, None] = {}
@@ -72,7 +77,7 @@ def load_trace(
         tokens, chain = chains.next(turn)
         ids, answer = chain if compact else tuple(chain), turn.output_length or 0
         requests.append(Request(arrivals[index], tokens, answer, ids, block_tokens))
-        turn.ids = ()  # The file's ids take most of the memory.
+        turn.ids = ()  # The file's original ids are freed early, as they take most of the memory.
     found = f"{forms}, blocks of {block_tokens} tokens, {times}"
     told = (at for at, turn in zip(arrivals, turns, strict=True) if not turn.is_time_assumed)
     return Trace(requests, block_tokens, found, tuple(warnings), busy_s(told))
@@ -106,7 +111,11 @@ def _turns(
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Rows that do not say so only add to their session if most begin as no earlier one of it."""
+    """Decides whether a session's unmarked rows are full prompts or only the newly added tokens.
+
+    They count as additions if most follow-up rows start with a block that no earlier row of their
+    session starts with.
+    """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     heads = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]
     later = len(undecided) - len({turn.session for turn in undecided})

@@ -1,6 +1,7 @@
-"""A file as a stream of rows: JSON objects in sequence or in one array, or a CSV table.
+"""Streams the rows of a file, which is a sequence of JSON objects, a JSON array or a CSV table.
 
-One row is in memory at a time. Gzip is told by its magic, and the encoding by its mark.
+Only one row is in memory at a time. Gzip is detected by its magic number, and the text encoding by
+its byte order mark.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ CHUNK_CHARS: Final = 1 << 16
 ROW_CHARS_MAX: Final = 128 << 20
 TITLE_LINES_MAX: Final = 20
 NO_PREFIXES: Final = "none of its fields is known to tell which requests share a prefix"
-_VISIBLE: Final = re.compile(r"[^\s\ufeff]")  # Files that were joined keep their marks.
+# Byte order marks are skipped like whitespace, because concatenated files have them in the middle.
+_VISIBLE: Final = re.compile(r"[^\s\ufeff]")
 _DECIMAL_COMMA: Final = re.compile(r"\d+,\d+")
 _EITHER_WAY: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
 
@@ -32,7 +34,7 @@ Row: TypeAlias = dict[str, Any]
 
 
 class Cell(str):
-    """A table's cell. Only the field's reader knows whether it is text, a number or JSON."""
+    """Marks a string as a CSV cell, which may still need to be parsed as a number or as JSON."""
 
     __slots__ = ()
 
@@ -40,9 +42,9 @@ class Cell(str):
 def read_rows(
     name: str, columns: Collection[str], advance: Callable[[], None]
 ) -> Iterator[tuple[int, Row]]:
-    """Each row, with the line on which it begins. A table's header names one of `columns`.
+    """Yields (first line number, row) for each row. A CSV header must name one of `columns`.
 
-    `advance` is called PROGRESS_STEPS times in all. Raises InvalidArgument.
+    Calls `advance` PROGRESS_STEPS times in total. Raises InvalidArgument for an unreadable file.
     """
     line = steps = 0
     try:
@@ -67,7 +69,10 @@ def read_rows(
 
 
 class _Json:
-    """A window on the text. `_line` and `_column` are the place of `_at` in the file."""
+    """Parses JSON rows from a sliding window over the file.
+
+    `_at` is the cursor in the window, and `_line` and `_column` are its position in the file.
+    """
 
     def __init__(self, text: IO[str], name: str) -> None:
         self._text, self._name = text, name
@@ -86,7 +91,7 @@ class _Json:
             yield self._row()
 
     def peek(self) -> str:
-        """Moves to the next visible character and returns it, or nothing at the file's end."""
+        """Skips whitespace, and returns the next character without consuming it, or "" at EOF."""
         while not (found := _VISIBLE.search(self._window, self._at)):
             self._move(len(self._window))
             if not self._widen():
@@ -107,7 +112,7 @@ class _Json:
                 row, end = self._decoder.raw_decode(self._window, self._at)
                 break
             except json.JSONDecodeError as error:
-                # Only an error in the window's last line can come from the window's end.
+                # An error on the window's last line may only mean that the row is not fully read.
                 if self._window.find("\n", error.pos) < 0 and self._widen():
                     continue
                 self._move(error.pos)
@@ -123,7 +128,10 @@ class _Json:
         return line, row
 
     def _widen(self) -> bool:
-        """Doubles what is unread, so that a long row is parsed in linear time."""
+        """Reads more text, and returns False at EOF.
+
+        The unparsed part of the window doubles each time, so a long row is parsed in linear time.
+        """
         unread = len(self._window) - self._at
         if unread > ROW_CHARS_MAX:
             raise InvalidArgument(f"{self._name}:{self._line}: a row over {ROW_CHARS_MAX} bytes")
@@ -157,7 +165,8 @@ def _table(text: IO[str], name: str, columns: Collection[str]) -> Iterator[tuple
         for cells in reader:
             if any(cells[len(names) :]):
                 raise csv.Error(f"it has {len(cells)} cells, and the header {len(names)}")
-            if any(map(str.strip, cells)) and _names(cells) != names:  # Joined files repeat it.
+            # Blank rows are skipped, as are the repeated headers of concatenated files.
+            if any(map(str.strip, cells)) and _names(cells) != names:
                 pairs = zip(names, cells, strict=False)
                 filled = {column: _cell(each, separator) for column, each in pairs if each}
                 yield line, dict.fromkeys(names) | filled
@@ -171,7 +180,7 @@ def _table(text: IO[str], name: str, columns: Collection[str]) -> Iterator[tuple
 def _header(
     lines: Iterator[str], name: str, columns: Collection[str]
 ) -> tuple[int, str, list[str]]:
-    """The header's line, its separator and its names."""
+    """Finds the CSV header, and returns its line number, its separator and its column names."""
     for number, line in enumerate(itertools.islice(lines, TITLE_LINES_MAX), 1):
         if line.startswith('{"'):
             raise InvalidArgument(f"{name}:1: not JSON; remove what comes before line {number}")
@@ -190,7 +199,7 @@ def _names(cells: list[str]) -> list[str]:
 
 
 def _cell(text: str, separator: str) -> Cell:
-    """Spreadsheets that write semicolons write decimal commas too."""
+    """Wraps a CSV cell, converting the decimal comma that semicolon-separated files use."""
     if separator == ";" and _EITHER_WAY.fullmatch(text):
         raise csv.Error(f"{text} may be a fraction or thousands; save it with commas as separators")
     decimal = separator == ";" and _DECIMAL_COMMA.fullmatch(text)

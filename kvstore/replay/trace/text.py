@@ -1,6 +1,6 @@
-"""Prompts and chats as tokens, by the model's tokenizer or by an estimate.
+"""Tokenises prompts and chats with the model's tokenizer, or estimates tokens without one.
 
-Chats are laid out as ChatML does it. Another template differs by a few tokens a message.
+Chats are laid out in ChatML format. Other templates differ by a few tokens per message.
 """
 
 from __future__ import annotations
@@ -20,27 +20,28 @@ from kvstore.replay.model_files import INSTALL, ModelFiles
 from kvstore.replay.trace.fields import BadRow
 
 ESTIMATED_TOKEN_BYTES: Final = 4
-_BEGIN: Final = [-3]  # A template's own tokens, which no tokenizer has.
+_BEGIN: Final = [-3]  # Negative ids represent the template's special tokens, and match no real id.
 _END: Final = [-4, -5]
 _MEDIA: Final = re.compile("image|audio|video|file")
 
 
 class Tokens:
-    """The tokenizer is loaded at the first text. What is assumed goes to `warn`."""
+    """Tokenises text, loading the tokenizer on first use. Approximations are reported to `warn`."""
 
     def __init__(self, model: ModelFiles | None, warn: Callable[[str], None]) -> None:
         self._model, self._warn = model, warn
 
     def of_text(self, text: str) -> list[int]:
-        """Without special tokens."""
-        return self._encode(text.encode(errors="replace"))  # JSON may have lone surrogates.
+        """Returns the tokens of plain text, without special tokens."""
+        # Encoding errors are replaced, because JSON strings may contain lone surrogates.
+        return self._encode(text.encode(errors="replace"))
 
     def of_message(self, role: str, parts: list[Any]) -> list[int]:
-        """Each part is text, or any other JSON."""
+        """Returns the tokens of a chat message, whose parts are strings or other JSON values."""
         return self.opening(role) + self.of_text("".join(map(self._part, parts))) + _END
 
     def opening(self, role: str) -> list[int]:
-        """How a message of that role begins."""
+        """Returns the tokens that open a chat message of the given role."""
         return _BEGIN + self.of_text(role + "\n")
 
     def _part(self, part: Any) -> str:
@@ -77,19 +78,19 @@ def _load(file: Path) -> Callable[[bytes], list[int]]:
 
     try:
         tokenizer: Any = tokenizers.Tokenizer.from_file(str(file))
-        if hasattr(tokenizer, "compile"):  # from its release 1.0 on
+        if hasattr(tokenizer, "compile"):  # `compile` exists in tokenizers 1.0 and later.
             tokenizer.truncation = tokenizer.padding = None
             tokenizer = tokenizer.compile()
         else:
             tokenizer.no_truncation()
             tokenizer.no_padding()
-    except Exception as error:  # Before 1.0 it raises no narrower type.
+    except Exception as error:  # Before release 1.0, tokenizers raises a plain Exception.
         raise InvalidArgument(f"{file} is no tokenizer: {error}") from None
 
     def encode(text: bytes) -> list[int]:
         try:
             return list(tokenizer.encode(text.decode(), add_special_tokens=False).ids)
-        except Exception:  # Its message may quote the prompt.
+        except Exception:  # The tokenizer's message is hidden, because it may quote the prompt.
             raise BadRow(f"{file} cannot encode this row's text") from None
 
     return encode

@@ -1,4 +1,4 @@
-"""When each request arrives: by its own time, after its session's last turn, or at a given rate."""
+"""Computes arrival times from a trace's timestamps, its delays between turns, or a given rate."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from kvstore.replay.trace.fields import NUMBER_MAX
 from kvstore.replay.trace.forms import Turn
 
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
-TURN_GAP_S: Final = 60  # between a session's turns, where the file does not say
-PAUSE_S_MAX: Final = 10  # No more of a pause counts as traffic.
+TURN_GAP_S: Final = 60  # This gap is assumed between turns that have no timestamp or delay.
+PAUSE_S_MAX: Final = 10  # A gap between requests adds at most this much to a trace's busy time.
 _YEAR_MS: Final = 365 * 86_400_000
-_UNIX_MS: Final = (1e12, 4e12)  # the years 2001 to 2096
+_UNIX_MS: Final = (1e12, 4e12)  # This range of Unix times covers the years 2001 to 2096.
 _COMPACT_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d([0-5]\d){1,2}")
-_SERIAL_DAYS: Final = (36_526, 73_051)  # 2000 to 2099, as spreadsheets count days
+# These spreadsheet day numbers cover the years 2000 to 2099.
+_SERIAL_DAYS: Final = (36_526, 73_051)
 
 
 def arrivals_ms(
@@ -29,7 +30,10 @@ def arrivals_ms(
     rate: float | None,
     warn: Callable[[str], None],
 ) -> tuple[list[int], str]:
-    """The time of each turn, and in words how it was found. Raises InvalidArgument."""
+    """Returns each turn's arrival time, and a description of how the times were interpreted.
+
+    Raises InvalidArgument if the times are missing, inconsistent or ambiguous.
+    """
     timed = [turn for turn in turns if turn.time is not None]
     if timed and rate is not None:
         raise InvalidArgument(f"{name} has times of its own; leave out --rate")
@@ -65,13 +69,13 @@ def arrivals_ms(
 
 
 def busy_s(times_ms: Iterable[int]) -> float:
-    """For how long requests kept arriving."""
+    """Returns how long requests kept arriving, with each gap capped at PAUSE_S_MAX."""
     gaps_ms = (later - earlier for earlier, later in pairwise(sorted(times_ms)))
     return sum(min(gap_ms, PAUSE_S_MAX * 1000) for gap_ms in gaps_ms) / 1000
 
 
 def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
-    """Takes the one order of day and month in which all dates of the file exist."""
+    """Resolves ambiguous dates by the one order of day and month that makes all of them valid."""
     dated = [(turn, turn.time) for turn in timed if isinstance(turn.time, EitherDate)]
     if not dated:
         return
@@ -88,7 +92,7 @@ def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
 def _scale(
     name: str, timed: Sequence[Turn], given: str | None, warn: Callable[[str], None]
 ) -> tuple[float, str]:
-    """The milliseconds of the file's unit, and its name."""
+    """Returns the milliseconds per unit of the file's timestamps, and a description of the unit."""
     first = timed[0]
     for turn in timed:
         if (type(turn.time), turn.unit) != (type(first.time), first.unit):
@@ -127,7 +131,7 @@ def _scale(
 
 
 def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
-    """The line and the fault of a time that no unit would mend; empty if there is none."""
+    """Returns "line: problem" for a timestamp that is wrong in every unit, or "" if none is."""
     if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
         return (
             f"{timed[0].line}: the time looks like a date without separators; "
@@ -137,7 +141,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # Times that count from 0 in a small unit may pass through that range, but over years.
+        # Values that span a year or more are probably relative times in a smaller unit.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line

@@ -1,6 +1,6 @@
-"""The fields of a log that the reader has left out, so that no form is misread in silence.
+"""Tracks the log fields that the reader ignores, so that no format is misread without a warning.
 
-A field may shape the prompt unless it is listed here.
+Any field that is not listed here is assumed to possibly affect the prompt.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ _NAMES_MAX: Final = 1000
 _LABEL_BYTES_MAX: Final = 200
 _LABEL_WORDS_MAX: Final = 4
 _NEUTRAL: Final = re.compile(
-    # These steer only the answer.
+    # These request parameters affect only the response, not the prompt.
     r"max_(completion_|output_|new_)?tokens|min_tokens|temperature|top_[pk]|min_p|n|best_of|seed|"
     r"\w+_penalty|logit_bias|(top_)?logprobs|stop(_\w+)?|stream(_options)?|ignore_eos|echo|"
     r"sampling_params|parallel_tool_calls|priority|service_tier|store|cache_control|"
-    # These describe the answer, or count what the row has anyway.
+    # These fields describe the response, or repeat counts that the row already implies.
     r"response|output(_\w+)?|completion|choices|usage|finish_reason|status(_code)?|label|weight|"
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
-# These say where the request came from, unless they hold a text.
+# These metadata fields are ignored silently, unless their value is long enough to be prompt text.
 _LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
@@ -43,25 +43,24 @@ def _is_short(value: Any) -> bool:
 
 
 class Unread:
-    """Of one file."""
+    """Collects the names of the fields in one file that were ignored but may affect prompts."""
 
     def __init__(self) -> None:
         self._names: dict[str, None] = {}
 
     def note(self, fields: Mapping[str, Any], read: Collection[str]) -> None:
-        """`read` names those that the reader has taken into account."""
+        """Records a row's ignored fields. `read` names the fields that the reader has used."""
         for name, value in fields.items():
             if name in read or value in (None, "", [], {}) or _NEUTRAL.fullmatch(name[:100]):
                 continue
             if _LABELS.fullmatch(name[:100]) and _is_short(nested(value)):
                 continue
             if len(self._names) < _NAMES_MAX and (name, value) != ("tool_choice", "auto"):
-                is_plain = re.fullmatch(
-                    r"[\w.@-]{1,40}", name, re.ASCII
-                )  # Else it may be a prompt.
+                # An unusual field name is hidden, because it may be text from a prompt.
+                is_plain = re.fullmatch(r"[\w.@-]{1,40}", name, re.ASCII)
                 self._names[name if is_plain else "(an unusual name)"] = None
 
     def warning(self) -> str:
-        """Empty if all were read."""
+        """Returns the warning that lists the ignored fields, or "" if there are none."""
         names = listed(list(self._names))
         return names and f"these fields are left out, although they may shape the prompt: {names}"
