@@ -121,4 +121,4 @@ def preset(name: str) -> CostModel:
     try:
         return CostModel(**json.loads(read_text(Path(name))))
     except (ValueError, TypeError) as error:
-        raise InvalidArgument(f"{name} is no cost model: {error}") from None
+        raise InvalidArgument(f"{name} is not a valid cost model: {error}") from None

@@ -125,5 +125,5 @@ class PromptReader:
                     return tokens
                 trouble = f"{engine.url} does not tokenise"
                 break  # Other engines would most likely reject the prompt too.
-        self._relay.explain(f"{trouble}: the text's own bytes stand for its tokens")
+        self._relay.explain(f"{trouble}: tokens are estimated from the text")
         return None

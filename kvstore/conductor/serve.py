@@ -179,7 +179,7 @@ class Proxy:
             try:
                 context = await self._read(request, text, on_first_bytes)
             except (ValueError, RecursionError) as error:  # ValueError includes InvalidArgument.
-                return error_answer(400, f"the body is no request: {error}")
+                return error_answer(400, f"invalid request body: {error}")
             return await self._dispatcher.serve(context)
         except asyncio.CancelledError:  # The client disconnected, or the proxy is shutting down.
             answered = context is not None and context.answered
@@ -192,7 +192,7 @@ class Proxy:
         """Builds a request's context. Raises ValueError or RecursionError for a malformed body."""
         body, failures = json.loads(text), FailedAttempts()
         if not isinstance(body, dict):
-            raise InvalidArgument("it is no JSON object")
+            raise InvalidArgument("it is not a JSON object")
         holding = await self._holding(request, body.get("previous_response_id"))
         model = str(body.get("model") or "")
 

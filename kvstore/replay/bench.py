@@ -85,7 +85,7 @@ class BenchOptions:
         if self.connect is not None and self.transport == "local":
             raise InvalidArgument("transport local is a store in this process; drop connect")
         if self.connect is None and self.token_file is not None:
-            raise InvalidArgument("token_file is for the node of connect; give both")
+            raise InvalidArgument("token_file is used only with connect; give both")
 
     @property
     def blocks(self) -> int:
@@ -247,7 +247,7 @@ def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> li
             )
         stack.enter_context(store)
         if not store.settle(TIMEOUT_S):
-            raise KvstoreError(f"the memory was not there in {TIMEOUT_S:g} s")
+            raise KvstoreError(f"the store's memory was not ready within {TIMEOUT_S:g} s")
         tallies = {operation: _Tally() for operation in OPERATIONS}
         node_pid = None if transport == "local" else pid
         routes.append(_Route(store.transport, store, node_pid, tallies))

@@ -63,7 +63,7 @@ class ModelFiles:
             from huggingface_hub import errors, hf_hub_download
         except ImportError:
             raise InvalidArgument(
-                f"{self.name} is no file or folder; to get it from the hub, {INSTALL}"
+                f"{self.name} is not a file or folder; to get it from the hub, {INSTALL}"
             ) from None
         try:
             return Path(hf_hub_download(self.name, file))
@@ -75,6 +75,6 @@ class ModelFiles:
                 return None  # When offline, a file that is not cached counts as absent.
             cause = str(error).strip().partition("\n")[0]
             raise InvalidArgument(
-                f"{self.name} is no file or folder, and the hub did not give its {file} ({cause}); "
+                f"{self.name} is not a local path, and the hub did not give its {file} ({cause}); "
                 "check the name, and set HF_TOKEN for a gated model"
             ) from None

@@ -207,7 +207,7 @@ def replay_by_processes(
     InvalidArgument, any error of a client's store, or KvstoreError if a process exits early.
     """
     if node is not None and (options.capacity_blocks or options.ssd or options.policy != "lru"):
-        raise InvalidArgument("a node that runs has what it has: no capacity, policy or SSD here")
+        raise InvalidArgument("cannot set the capacity, policy or SSD of a node that is running")
     summary = summarize(requests)
     work, dealt = plan(requests, options, summary, salt=secrets.token_bytes(16))
     with ExitStack() as stack:

@@ -73,7 +73,7 @@ class ReplayOptions:
                 "more replicas than nodes"
             )
         if self.kill_node and self.nodes == 1:
-            raise InvalidArgument("of one node none can be killed; use nodes=2 or more")
+            raise InvalidArgument("cannot kill the only node; use nodes=2 or more")
         if not 0.0 <= self.speed < float("inf"):
             raise InvalidArgument(f"speed must be 0 (no pauses) or positive, not {self.speed}")
 
@@ -181,7 +181,7 @@ def ssd_options(options: ReplayOptions, summary: TraceSummary) -> Iterator[dict[
         return
     parent = options.ssd.absolute()
     if not parent.is_dir():
-        raise InvalidArgument(f"ssd={str(options.ssd)!r} is no folder; make it, on an SSD")
+        raise InvalidArgument(f"ssd={str(options.ssd)!r} is not a folder; create it on an SSD")
     block = -(-options.block_bytes // DISK_ALIGN) * DISK_ALIGN
     room = summary.distinct_blocks * block * 5 // 4 + SSD_SPARE
     with tempfile.TemporaryDirectory(prefix="kvstore-replay-", dir=parent) as folder:
@@ -274,7 +274,7 @@ def replay(
     and any error of the store.
     """
     if options.clients != 1 or options.nodes != 1:
-        raise InvalidArgument("an embedded store has one client; several are processes over a node")
+        raise InvalidArgument("an embedded store has one client; use replay_by_processes for more")
     summary = summarize(requests)
     size = pool_size(options, summary)
     work, (tasks,) = plan(requests, options, summary)

@@ -146,7 +146,7 @@ def hit_blocks(
     `adaptive` evicts further ahead. Raises InvalidArgument for invalid arguments.
     """
     if capacity_blocks < 0 or not trace:
-        raise InvalidArgument("a study needs requests, and capacities of 0 blocks or more")
+        raise InvalidArgument("a simulation needs requests, and capacities of 0 blocks or more")
     chains = [request.hash_ids for request in trace]
     cache = make_cache(policy, capacity_blocks or NEVER, chains, ssd_share)
     start_ms = trace[0].timestamp_ms

@@ -119,7 +119,7 @@ class _Json:
                 begun = f", in the row from line {line}" * (self._line != line)
                 raise self._not_json(error.msg + begun) from None
             except (ValueError, RecursionError):
-                raise self._not_json("an endless number, or endless nesting") from None
+                raise self._not_json("a number is too long, or nesting is too deep") from None
         if not isinstance(row, dict):
             raise InvalidArgument(
                 f"{self._name}:{line}: a row is a JSON object, not {type(row).__name__}"

@@ -145,5 +145,5 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line
-            return f"{line}: unlike others, this is no Unix time in {unit}; mend or remove the row"
+            return f"{line}: unlike others, this is no Unix time in {unit}; fix or remove the row"
     return ""
