@@ -77,7 +77,9 @@ def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float
     return "decode, late" if admission == "baseline" and tbt_s > objectives.tbt_s else None
 
 
-def hopeless(objectives: Objectives, cost: CostModel, tokens: int, cached_tokens: int = 0) -> str:
+def why_unattainable(
+    objectives: Objectives, cost: CostModel, tokens: int, cached_tokens: int = 0
+) -> str:
     """Returns why this prompt would miss an objective even on an idle engine, or else ""."""
     first_s, next_s = cost.prefill(tokens, cached_tokens), cost.step(1, tokens)
     for what, expected_s, limit_s in (

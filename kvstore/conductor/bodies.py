@@ -46,11 +46,11 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
     if path in DIALECTS:
         body = DIALECTS[path](body)
     asked: Body = {name: body[name] for name in TOKENIZED if name in body}
-    tail: list[Piece] = []
+    suffix: list[Piece] = []
     if isinstance(asked.get("messages"), list):
-        asked["messages"], tail = cut_at_media(asked["messages"])
+        asked["messages"], suffix = cut_at_media(asked["messages"])
     elif body.get("prompt_embeds"):
-        tail = list(pieces_of({"prompt_embeds": body["prompt_embeds"]}))
+        suffix = list(pieces_of({"prompt_embeds": body["prompt_embeds"]}))
     prompt = body.get("prompt")
     if isinstance(prompt, list) and prompt and isinstance(prompt[0], list | str):
         asked["prompt"] = prompt[0]
@@ -60,7 +60,7 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
         if "reasoning_effort" in more and "enable_thinking" not in given:
             more["enable_thinking"] = more["reasoning_effort"] != "none"
         asked["chat_template_kwargs"] = given | more
-    return asked, tail
+    return asked, suffix
 
 
 def untokenized(asked: Body) -> list[Piece]:

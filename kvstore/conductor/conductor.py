@@ -94,8 +94,8 @@ class Outlook:
     # The handover lasts from the end of the prefill to the decode instance's first token.
     handover_s: float = 0.0
     decode_s: float = DECODE_S
-    judge_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
-    judge_tbt: bool = True
+    enforce_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
+    enforce_tbt: bool = True
     compared: bool = False  # If True, the decision includes the prediction for every candidate.
 
 
@@ -174,9 +174,9 @@ class Conductor:
         refused = refuse_on_arrival(
             options.admission,
             options.objectives,
-            ttft_s=ttft_s if view.judge_ttft else 0.0,
-            tbt_now_s=self._pool_tbt(decoding, pool, view) if view.judge_tbt else 0.0,
-            tbt_then_s=self._pool_tbt(forecast, pool, view) if view.judge_tbt else 0.0,
+            ttft_s=ttft_s if view.enforce_ttft else 0.0,
+            tbt_now_s=self._pool_tbt(decoding, pool, view) if view.enforce_tbt else 0.0,
+            tbt_then_s=self._pool_tbt(forecast, pool, view) if view.enforce_tbt else 0.0,
         )
         if refused is None:
             self._busy_until_s[chosen.instance] = begin_s + busy_s
@@ -195,7 +195,7 @@ class Conductor:
         refused = refuse_after_prefill(
             self.options.admission,
             self.options.objectives,
-            tbt_s=after_s if view.judge_tbt and decision.split else 0.0,
+            tbt_s=after_s if view.enforce_tbt and decision.split else 0.0,
         )
         if refused is None:
             self._decoding[instance] += 1

@@ -37,9 +37,9 @@ class Discovery:
         if self._options.engines_file is not None:
             try:
                 self._named = await asyncio.to_thread(self._read)
-                self._tell("file", "")
+                self._report("file", "")
             except InvalidArgument as error:
-                self._tell("file", str(error))
+                self._report("file", str(error))
         names = [url for _, url in self._named if url.startswith(DNS)]
         found = await asyncio.gather(*map(self._resolve, names))
         self._resolved = dict(zip(names, found, strict=True))
@@ -59,16 +59,16 @@ class Discovery:
                 parts.hostname, None, type=socket.SOCK_STREAM
             )
         except OSError as error:  # A lookup can also fail for lack of file descriptors.
-            self._tell(name, f"{parts.hostname}: {error.strerror}")
+            self._report(name, f"{parts.hostname}: {error.strerror}")
             return self._resolved.get(name, [])
-        self._tell(name, "")
+        self._report(name, "")
         # IPv4 addresses take precedence, so that a dual-stack host does not count as two engines.
         four = [str(each[4][0]) for each in found if each[0] == socket.AF_INET]
         hosts = sorted(set(four or (f"[{each[4][0]}]" for each in found)))
         port = f":{parts.port}" if parts.port else ""
         return [parts._replace(netloc=host + port).geturl() for host in hosts]
 
-    def _tell(self, source: str, trouble: str) -> None:
+    def _report(self, source: str, trouble: str) -> None:
         if trouble and trouble != self._troubles.get(source):
             self._log.write("warning", "the engines stay as they were", {"reason": trouble})
         self._troubles[source] = trouble

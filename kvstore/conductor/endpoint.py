@@ -286,8 +286,8 @@ class Endpoint:
             waited_s, limit_s = late_s, SILENCE_S
             while not await finishes_within(asked, limit_s - waited_s):
                 # SGLang's check queues behind prefills, so keep waiting while /v1/models responds.
-                patient = self.computes_health and limit_s < COMPUTED_HEALTH_S
-                if not patient or not (await self.get("/v1/models")).status:
+                may_extend = self.computes_health and limit_s < COMPUTED_HEALTH_S
+                if not may_extend or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError
                 waited_s, limit_s = limit_s, limit_s + SILENCE_S
             asked.result()
@@ -352,10 +352,10 @@ def forwarded(request: web.Request) -> Headers:
     headers = [
         each for each in _end_to_end(request.headers) if each[0].lower() != "x-forwarded-for"
     ]
-    way = [*request.headers.getall("X-Forwarded-For", ()), request.remote or "unknown"]
+    hops = [*request.headers.getall("X-Forwarded-For", ()), request.remote or "unknown"]
     first = {"X-Forwarded-Host": request.headers.get("Host"), "X-Forwarded-Proto": request.scheme}
     headers += [(name, v) for name, v in first.items() if v and name not in request.headers]
-    return [*headers, ("X-Forwarded-For", ", ".join(way))]
+    return [*headers, ("X-Forwarded-For", ", ".join(hops))]
 
 
 def _check_event(first: bytes) -> None:

@@ -180,7 +180,7 @@ class Holders:
             return Held()
         known = {each for each in engines if each and self._sources(each, engines)}
         if not any(each and each.namespace for each in engines):
-            self._tell(
+            self._report(
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
             )
@@ -197,7 +197,7 @@ class Holders:
             self._lose(stub, error)
         if stub is not self._masters.stub:  # Node numbers from the previous master are meaningless.
             return Held()
-        self._tell("")
+        self._report("")
         runs = dict(zip(kinds, found, strict=True))
         beside = {
             each: max(runs[kind_of[each]].get(node.number, 0) for node in nodes)
@@ -318,9 +318,9 @@ class Holders:
             why = "it refuses the token of --token-file"
         if "http" in why.lower():  # An HTTP error suggests that the port is not a gRPC port.
             why += "; this must be the master's port for gRPC, 7501 by default"
-        self._tell(f"the master does not answer, routing by history: {why}")
+        self._report(f"the master does not answer, routing by history: {why}")
 
-    def _tell(self, trouble: str) -> None:
+    def _report(self, trouble: str) -> None:
         if trouble.partition(":")[0] != self._trouble.partition(":")[0]:
             level = "warning" if trouble else "info"
             self._log.write(level, trouble or "routing by the master's answers", {})

@@ -103,8 +103,8 @@ def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
         pieces = list(pieces_of(message.get("content"))) if isinstance(message, dict) else []
         for at, piece in enumerate(pieces):
             if isinstance(piece, Medium):
-                head = [*messages[:number], message | {"content": text_of(pieces[:at])}]
-                return head, [*pieces[at:], *pieces_of(messages[number + 1 :])]
+                prefix = [*messages[:number], message | {"content": text_of(pieces[:at])}]
+                return prefix, [*pieces[at:], *pieces_of(messages[number + 1 :])]
     return messages, []
 
 

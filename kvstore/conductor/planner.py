@@ -10,7 +10,7 @@ import math
 from collections import defaultdict
 from typing import Final
 
-from kvstore.conductor.admission import Objectives, hopeless
+from kvstore.conductor.admission import Objectives, why_unattainable
 from kvstore.conductor.conductor import Outlook
 from kvstore.conductor.context import ParsedPrompt, RequestContext
 from kvstore.conductor.fleet import Engine, Fleet
@@ -46,7 +46,7 @@ class Planner:
             held = {each.number: len(prompt.tokens) // size for each in engines}
         # Idle engines skip admission control, or a pessimistic cost model would never be corrected.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
-        judged = not context.attempts and (loaded or bool(self.why_never(prompt)))
+        may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
             prefill=[each.number for each in prefill],
             decode=[each.number for each in decode],
@@ -57,8 +57,8 @@ class Planner:
             stored=prompt.held.anywhere // size,
             handover_s=learner.handover_s(len(prompt.tokens)) if decode else 0.0,
             decode_s=learner.decode_s(),
-            judge_ttft=judged and learner.knows_ttft,
-            judge_tbt=judged and learner.knows_tbt,
+            enforce_ttft=may_refuse and learner.knows_ttft,
+            enforce_tbt=may_refuse and learner.knows_tbt,
             compared=self._options.explain is not None,
         )
 
@@ -106,6 +106,6 @@ class Planner:
         given = self._options.cost
         if given is None or self._options.admission == "none":
             return ""
-        return hopeless(self._objectives, given, tokens, cached) and hopeless(
+        return why_unattainable(self._objectives, given, tokens, cached) and why_unattainable(
             self._objectives, self.learners[model].cost(), tokens, cached
         )

@@ -24,7 +24,7 @@ from kvstore.daemon.metrics import serving
 from kvstore.errors import CannotListen
 
 TICK_S: Final = 0.1
-TOLD_S: Final = 10.0  # While draining, the open responses are logged at this interval.
+DRAIN_LOG_S: Final = 10.0  # While draining, the open responses are logged at this interval.
 CUT_S: Final = 0.5  # Responses that outlast the drain are aborted after this long.
 
 
@@ -82,13 +82,13 @@ async def _drain(proxy: Proxy, signals: asyncio.Queue[int], drain_s: float, log:
     """Refuses new requests and waits for the open ones. Returns how many are still unfinished."""
     proxy.closing = True
     loop = asyncio.get_running_loop()
-    begun_s, told_s = loop.time(), -TOLD_S
+    begun_s, logged_s = loop.time(), -DRAIN_LOG_S
     while proxy.answers and signals.empty():
         waited_s = loop.time() - begun_s
         if waited_s >= drain_s:
             break
-        if waited_s - told_s >= TOLD_S:
-            told_s = waited_s
+        if waited_s - logged_s >= DRAIN_LOG_S:
+            logged_s = waited_s
             what = "1 answer" if proxy.answers == 1 else f"{proxy.answers} answers"
             fields = {"at_most_s": round(drain_s - waited_s)}
             log.write("info", f"waiting for {what}; another signal cuts them", fields)

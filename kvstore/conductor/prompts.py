@@ -55,14 +55,14 @@ class PromptReader:
         self, request: web.Request, body: Body, engines: Sequence[Engine], failures: FailedAttempts
     ) -> ParsedPrompt:
         """Parses a request's prompt. Raises ValueError or RecursionError for a malformed body."""
-        head, tail = to_tokenize(request.path, body)
+        prefix, suffix = to_tokenize(request.path, body)
         # Requests with media skip the /render route, because the engine would fetch the media.
-        renders = request.path in DIALECTS and not tail and not body.get("previous_response_id")
+        renders = request.path in DIALECTS and not suffix and not body.get("previous_response_id")
         original = Original(request.path, json.dumps(body).encode()) if renders else None
-        counted = await self._tokenize(request, head, original, engines, failures)
+        counted = await self._tokenize(request, prefix, original, engines, failures)
         if counted is None:
-            counted, tail = [], [*untokenized(head), *tail]
-        estimated, media_tokens = estimate(tail, PROMPT_BYTES_MAX // TOKEN_BYTES)
+            counted, suffix = [], [*untokenized(prefix), *suffix]
+        estimated, media_tokens = estimate(suffix, PROMPT_BYTES_MAX // TOKEN_BYTES)
         model, salt = (str(body.get(name) or "") for name in ("model", "cache_salt"))
         most = max(filter(None, (each.tokens_max(model) for each in engines)), default=None)
         whole = [*counted, *estimated.tolist()]
@@ -90,15 +90,15 @@ class PromptReader:
     async def _tokenize(
         self,
         request: web.Request,
-        head: Body,
+        prefix: Body,
         original: Original | None,
         engines: Sequence[Engine],
         failures: FailedAttempts,
     ) -> list[int] | None:
         """Returns the token ids of a prompt without media, or None if no engine tokenises it."""
-        if isinstance(prompt := head.get("prompt"), list):
+        if isinstance(prompt := prefix.get("prompt"), list):
             return prompt
-        text = json.dumps(head, ensure_ascii=False).encode(errors="replace")
+        text = json.dumps(prefix, ensure_ascii=False).encode(errors="replace")
         chosen = self._fleet.choose(engines) if len(text) <= PROMPT_BYTES_MAX else []
         turn, late, trouble = next(self._turns), 0, "too long, or no engine answers"
         if original and len(original.body) > PROMPT_BYTES_MAX:

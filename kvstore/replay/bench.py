@@ -163,7 +163,7 @@ def process_cpu_s(pid: int) -> float:
 
 
 @dataclass(slots=True)
-class _Tally:
+class _Timings:
     """Collects the raw timings of one operation over one transport."""
 
     round_s: list[float] = field(default_factory=list)
@@ -180,7 +180,7 @@ class _Route:
     transport: str
     store: kvstore.Store
     node_pid: int | None
-    tallies: dict[str, _Tally]
+    timings: dict[str, _Timings]
 
     @property
     def base(self) -> str:
@@ -248,9 +248,9 @@ def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> li
         stack.enter_context(store)
         if not store.settle(TIMEOUT_S):
             raise KvstoreError(f"the store's memory was not ready within {TIMEOUT_S:g} s")
-        tallies = {operation: _Tally() for operation in OPERATIONS}
+        timings = {operation: _Timings() for operation in OPERATIONS}
         node_pid = None if transport == "local" else pid
-        routes.append(_Route(store.transport, store, node_pid, tallies))
+        routes.append(_Route(store.transport, store, node_pid, timings))
     return routes
 
 
@@ -367,12 +367,12 @@ class _Bench:
         if route.node_pid is not None:
             node_cpu = process_cpu_s(route.node_pid) - node_cpu
         if counted:
-            tally = route.tallies[operation]
-            tally.round_s.append(seconds)
-            tally.ratios.append(bases[route.base] / seconds)
-            tally.call_s += calls
-            tally.client_cpu_s.append(client_cpu)
-            tally.node_cpu_s.append(node_cpu)
+            timing = route.timings[operation]
+            timing.round_s.append(seconds)
+            timing.ratios.append(bases[route.base] / seconds)
+            timing.call_s += calls
+            timing.client_cpu_s.append(client_cpu)
+            timing.node_cpu_s.append(node_cpu)
 
     def _batches(self, order: Order, blocks: Uint8Array) -> list[tuple[Keys, list[Uint8Array]]]:
         size = self.options.batch
@@ -434,15 +434,15 @@ class _Bench:
         return self._gb() / float(np.median(seconds))
 
     def _figures(self, route: _Route, operation: str) -> TransferFigures:
-        tally = route.tallies[operation]
-        node_cpu = float(np.median(tally.node_cpu_s)) / self._gb()
+        timing = route.timings[operation]
+        node_cpu = float(np.median(timing.node_cpu_s)) / self._gb()
         return TransferFigures(
             transport=route.transport,
             operation=operation,
-            gb_per_s=self._rate(tally.round_s),
+            gb_per_s=self._rate(timing.round_s),
             base=route.base,
-            ratio=float(np.median(tally.ratios)),
-            call=percentiles_of(tally.call_s),
-            client_cpu_s_per_gb=float(np.median(tally.client_cpu_s)) / self._gb(),
+            ratio=float(np.median(timing.ratios)),
+            call=percentiles_of(timing.call_s),
+            client_cpu_s_per_gb=float(np.median(timing.client_cpu_s)) / self._gb(),
             node_cpu_s_per_gb=None if route.node_pid is None else node_cpu,
         )

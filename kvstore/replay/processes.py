@@ -157,8 +157,8 @@ def running_node(folder: Path, *arguments: str) -> Iterator[tuple[NodeAddress, C
     """Runs `kvstore node` on a free loopback port, with a new token."""
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
-            told = ("--listen", "127.0.0.1:0", *flags, *arguments)
-            child = stack.enter_context(running("node", folder, "kvstore", "node", *told))
+            server_flags = ("--listen", "127.0.0.1:0", *flags, *arguments)
+            child = stack.enter_context(running("node", folder, "kvstore", "node", *server_flags))
             address = _address(child)
         yield NodeAddress(address, token), child
 
@@ -173,14 +173,14 @@ def running_cluster(
     """
     with ExitStack() as stack:
         with _secret(folder) as (token, flags):
-            told = ("--listen", "127.0.0.1:0", *flags)
+            server_flags = ("--listen", "127.0.0.1:0", *flags)
             face = ("--grpc", "", "--suspect-s", str(REPAIR_S), "--repair-s", str(REPAIR_S))
-            master = running("master", folder, "kvstore", "master", *told, *face)
+            master = running("master", folder, "kvstore", "master", *server_flags, *face)
             children = [stack.enter_context(master)]
             address = _address(children[0])
             for number in range(1, nodes + 1):
                 own = [each.replace("{number}", str(number)) for each in arguments]
-                joins = (*told, "--master", address, *own)
+                joins = (*server_flags, "--master", address, *own)
                 node = running(f"node {number}", folder, "kvstore", "node", *joins)
                 children.append(stack.enter_context(node))
             for child in children[1:]:

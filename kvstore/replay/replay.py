@@ -199,15 +199,15 @@ def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
     tick_ms = 0
     first = 0
     while first < len(requests):
-        stamp_ms = requests[first].timestamp_ms
+        group_ms = requests[first].timestamp_ms
         end = first
-        while end < len(requests) and requests[end].timestamp_ms == stamp_ms:
+        while end < len(requests) and requests[end].timestamp_ms == group_ms:
             end += 1
         if end < len(requests):
-            tick_ms = requests[end].timestamp_ms - stamp_ms
+            tick_ms = requests[end].timestamp_ms - group_ms
         count = end - first
         due += [
-            (stamp_ms - start_ms + tick_ms * place / count) / (1000.0 * speed)
+            (group_ms - start_ms + tick_ms * place / count) / (1000.0 * speed)
             for place in range(count)
         ]
         first = end

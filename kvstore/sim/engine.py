@@ -47,7 +47,7 @@ class Served:
     tbt_s: float = 0.0  # The request's TBT is the mean of its slowest 10% of times between tokens.
     refused: str | None = None
     # The request began decoding at this index in its engine's history of steps.
-    first_stretch: int = 0
+    first_step_run: int = 0
 
     @property
     def ttft_s(self) -> float:
@@ -63,7 +63,7 @@ class Served:
 
 
 @dataclass(frozen=True, slots=True)
-class _Stretch:
+class _StepRun:
     """Records a run of equally long decode steps between two calls of `wake`."""
 
     steps: int
@@ -93,7 +93,7 @@ class Engine:
         self._since_s = 0.0  # The last `wake` happened at this time.
         self._step_s = 0.0
         self._steps = 0  # This many decode steps run between the last `wake` and the next.
-        self._stretches: list[_Stretch] = []
+        self._step_runs: list[_StepRun] = []
         self._waited_s = 0.0  # Prefills have taken this long since the last decode step.
 
     @property
@@ -124,7 +124,7 @@ class Engine:
             self._context_tokens -= request.tokens
             finished.append(request)
         for request in self._joining:
-            request.first_stretch = len(self._stretches)
+            request.first_step_run = len(self._step_runs)
             last_step = self._step + request.output_tokens - 1
             heappush(self._running, (last_step, request.number, request))
             self._context_tokens += request.tokens
@@ -136,8 +136,8 @@ class Engine:
         self._step += self._steps
         if self._steps:
             step_s = (now - self._since_s) / self._steps
-            stretch = _Stretch(self._steps, step_s, self._since_s, self._waited_s)
-            self._stretches.append(stretch)
+            run = _StepRun(self._steps, step_s, self._since_s, self._waited_s)
+            self._step_runs.append(run)
             self._waited_s = 0.0
         elif self._prompt_steps:
             self._waited_s += now - self._since_s
@@ -145,10 +145,10 @@ class Engine:
     def _slowest_gaps(self, request: Served) -> float:
         """Returns the mean of a request's slowest 10% of times between tokens, or 0 if none."""
         gaps: list[tuple[float, int]] = []  # Each entry is (time between tokens, occurrences).
-        for stretch in self._stretches[request.first_stretch :]:
-            waited_s = stretch.waited_s if gaps else stretch.began_s - request.first_token_s
-            gaps.append((stretch.step_s + waited_s, 1))
-            gaps.append((stretch.step_s, stretch.steps - 1))
+        for run in self._step_runs[request.first_step_run :]:
+            waited_s = run.waited_s if gaps else run.began_s - request.first_token_s
+            gaps.append((run.step_s + waited_s, 1))
+            gaps.append((run.step_s, run.steps - 1))
         gaps.sort(reverse=True)
         wanted = left = -(-(request.output_tokens - 1) // 10)
         total_s = 0.0

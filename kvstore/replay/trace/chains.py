@@ -109,14 +109,14 @@ class Chains:
 
         REQUIRES: Turns are passed in the order of their arrival.
         """
-        head, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
+        first_id, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
         # A row that repeats its session's first block is a full prompt, even if it has a delay.
-        if turn.adds and tokens and not (ids and ids[:1] == head):
+        if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
             chain = self._follow(-1 - turn.scope, np.asarray(ids, np.int64))
-            head, tokens = ids[:1], turn.input_length
+            first_id, tokens = ids[:1], turn.input_length
         num_blocks = -(-tokens // self._block_tokens)
         if num_blocks > CHAIN_BLOCKS_MAX:
             raise InvalidArgument(
@@ -126,7 +126,7 @@ class Chains:
             chain = Chain(self._append(chain.last_run, len(chain), num_blocks), num_blocks)
         if turn.session is not None:
             whole = Chain(chain.last_run, tokens // self._block_tokens)
-            self._sessions[turn.session] = head, whole, tokens + (turn.output_length or 0)
+            self._sessions[turn.session] = first_id, whole, tokens + (turn.output_length or 0)
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:

@@ -249,9 +249,9 @@ class Forms:
                 so_far = hash((so_far, *tokens))
             answers = message is None or message.role == "assistant"
             if answers and asked:
-                tail, answer = rest + opening, tokens[len(opening) :]
-                length = len(whole) * size + len(tail)
-                turns.append(self._turn(form, length, whole + self._ids(tail), len(answer)))
+                suffix, answer = rest + opening, tokens[len(opening) :]
+                length = len(whole) * size + len(suffix)
+                turns.append(self._turn(form, length, whole + self._ids(suffix), len(answer)))
             rest += tokens
             end = len(rest) // size * size
             whole += self._ids(rest[:end])

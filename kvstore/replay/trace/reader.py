@@ -79,8 +79,8 @@ def load_trace(
         requests.append(Request(arrivals[index], tokens, answer, ids, block_tokens))
         turn.ids = ()  # The file's original ids are freed early, as they take most of the memory.
     found = f"{forms}, blocks of {block_tokens} tokens, {times}"
-    told = (at for at, turn in zip(arrivals, turns, strict=True) if not turn.is_time_assumed)
-    return Trace(requests, block_tokens, found, tuple(warnings), busy_s(told))
+    known_ms = (at for at, turn in zip(arrivals, turns, strict=True) if not turn.is_time_assumed)
+    return Trace(requests, block_tokens, found, tuple(warnings), busy_s(known_ms))
 
 
 def _turns(
@@ -117,9 +117,9 @@ def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
     session starts with.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
-    heads = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]
+    first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]
     later = len(undecided) - len({turn.session for turn in undecided})
-    alike = len(heads) - len({*heads})
+    alike = len(first_ids) - len({*first_ids})
     evidence = f"{alike:,} of {later:,} later rows of sessions begin as an earlier one does"
     if 2 * alike < later:
         warn(
