@@ -22,7 +22,8 @@
 namespace kvstore {
 namespace {
 
-// IFF_LOWER_UP, which glibc lacks. IFF_RUNNING follows it up to a second later.
+// This flag is IFF_LOWER_UP, which glibc does not define. IFF_RUNNING is no substitute, because it
+// lags by up to a second.
 constexpr unsigned kHasCarrier = 1 << 16;
 
 std::string ip_text(const sockaddr* address) {
@@ -35,7 +36,7 @@ std::string ip_text(const sockaddr* address) {
                                                                                          : "";
 }
 
-// Returns getaddrinfo's code.
+// Appends the host's addresses to `ips`, and returns the result code of getaddrinfo().
 int ask_system(const std::string& host, int flags, std::vector<std::string>* ips) {
   addrinfo hints{};
   hints.ai_socktype = SOCK_STREAM;
@@ -49,19 +50,22 @@ int ask_system(const std::string& host, int flags, std::vector<std::string>* ips
   return 0;
 }
 
-// The look-ups of one process. It is never destroyed, because their threads may outlive main().
+// Lookups tracks the DNS lookups of one process. It is never destroyed, because the lookup threads
+// may outlive main().
 struct Lookups {
   struct Name {
     bool running = false;
     uint64_t answers = 0;
     int failed = 0;
-    std::vector<std::string> ips;  // A name server that is down leaves them as they were.
+    // The last known addresses are kept while the name server is down.
+    std::vector<std::string> ips;
   };
   const pid_t pid = getpid();
-  Lookups* restored_from_pool =
-      nullptr;  // The parent's, whose threads a forked child does not have.
+  // A forked child lacks its parent's lookup threads, so it starts a new Lookups and only keeps
+  // this pointer to the old one.
+  Lookups* restored_from_pool = nullptr;
   std::mutex mutex;
-  std::map<std::string, Name> names;  // guarded by mutex
+  std::map<std::string, Name> names;  // Guarded by mutex.
   std::condition_variable answered;
 
   static Lookups& of_this_process() {
@@ -173,7 +177,7 @@ std::vector<LocalAddress> local_addresses() {
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
   std::vector<LocalAddress> found;
   for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
-    const std::string label = each->ifa_name;  // That of an alias is "eth0:1".
+    const std::string label = each->ifa_name;  // An alias has a label such as "eth0:1".
     LocalAddress local{label.substr(0, label.find(':')), ip_text(each->ifa_addr)};
     if (local.ip.empty()) continue;
     local.index = if_nametoindex(local.nic.c_str());

@@ -1,5 +1,5 @@
-// Host names and IP addresses: look-ups that keep a deadline, and this host's own addresses.
-// Threads: any.
+// These functions resolve host names within a deadline, and list this host's IP addresses. All of
+// them are thread-safe.
 #pragma once
 
 #include <string>
@@ -9,23 +9,27 @@
 
 namespace kvstore {
 
-// Returns the host's IP addresses, or none with the reason. The system's resolver has no deadline,
-// so it runs on a thread of its own, one for each name. While it is slow, the last answer serves.
+// Returns the host's IP addresses, or an empty list with `*error` set. getaddrinfo() has no
+// timeout, so each name is resolved on its own thread. If that is slow, the previous result is
+// returned.
 std::vector<std::string> resolve_host(const std::string& host, const Deadline& wait,
                                       std::string* error);
 
 inline bool is_ipv6(const std::string& ip) { return ip.find(':') != std::string::npos; }
 inline bool is_wildcard(const std::string& ip) { return ip == "0.0.0.0" || ip == "::"; }
-bool is_loopback(const std::string& host);  // It looks no name up.
+// Returns whether `host` is "localhost" or a loopback address, without a DNS lookup.
+bool is_loopback(const std::string& host);
 
-std::vector<uint8_t> ip_bytes(const std::string& ip);  // There are none for a name.
-unsigned common_bits(const std::string& ip, const std::string& other);  // from the front
+// Returns the binary form of an IP address, or an empty vector if `ip` is not numeric.
+std::vector<uint8_t> ip_bytes(const std::string& ip);
+// Returns the number of leading bits that two IP addresses have in common.
+unsigned common_bits(const std::string& ip, const std::string& other);
 
 struct LocalAddress {
   std::string nic, ip;
-  unsigned index = 0;  // of the NIC
+  unsigned index = 0;  // The kernel identifies the NIC by this interface index.
   unsigned prefix_bits = 0;
-  bool is_running = false;  // Its link is up.
+  bool is_running = false;  // The NIC's link is up.
   bool has_in_subnet(const std::string& other) const {
     return prefix_bits > 0 && common_bits(ip, other) >= prefix_bits;
   }
@@ -37,10 +41,11 @@ std::vector<LocalAddress> local_addresses();
 
 std::string local_ip(int socket);
 std::string peer_ip(int socket);
-std::string nic_with(const std::string& ip);  // It is empty if no NIC of this host has it.
-std::string peer_name(int socket);            // It is the peer's IP address and port, for a log.
-// Returns an address of this family that other hosts may reach, if possible on the NIC that has
-// `beside`. It is empty if there is none.
+// Returns the name of the local NIC that has this address, or "" if there is none.
+std::string nic_with(const std::string& ip);
+std::string peer_name(int socket);  // Returns the peer's IP address and port, for logging.
+// Returns a local IPv4 or IPv6 address that other hosts can reach, or "" if there is none. The NIC
+// that has the address `beside` is preferred.
 std::string own_ip(bool ipv6, const std::string& beside);
 
 }  // namespace kvstore

@@ -1,6 +1,6 @@
-// The generation of each tenant's token, which a revocation raises. Generations never fall, so
-// masters and nodes may pass them on in any order.
-// Threads: any.
+// Revocations holds the generation of each tenant's token. Revoking a token increments its
+// generation. Generations never decrease, so masters and nodes may exchange them in any order. The
+// class is thread-safe.
 #pragma once
 
 #include <atomic>
@@ -17,8 +17,8 @@ namespace kvstore {
 
 class Revocations {
  public:
-  // A server that has just started cannot tell a revoked token from a valid one. It takes no
-  // tenant's token until it has heard from its master, or has read its stored state.
+  // Returns false until the server has got the revocations from its master or its stored state.
+  // Until then it cannot recognise a revoked token, so it accepts no tenant tokens.
   bool known() const { return known_.load(); }
   void set_known(bool known) { known_.store(known); }
 
@@ -29,7 +29,8 @@ class Revocations {
       const auto at = generations_.find(tenant);
       const bool is_new = at == generations_.end();
       if (generation <= (is_new ? 0 : at->second)) continue;
-      if (is_new && generations_.size() == wire::kTenantsMax) continue;  // No master stores more.
+      // Tenants beyond kTenantsMax can be ignored, because no master stores more.
+      if (is_new && generations_.size() == wire::kTenantsMax) continue;
       generations_[tenant] = generation;
       changes_.fetch_add(1);
     }
@@ -39,9 +40,9 @@ class Revocations {
     const auto at = generations_.find(tenant);
     return at == generations_.end() ? 0 : at->second;
   }
-  // It is never zero, and rises with each change.
+  // Returns a change counter, which starts at 1 and rises whenever a generation does.
   uint64_t changes() const { return changes_.load(); }
-  // Returns all of them, or none if nothing has changed since `seen`, which becomes now.
+  // Returns all revocations and updates `*seen`, or returns none if changes() still equals `*seen`.
   std::vector<wire::Revocation> all_if_changed(uint64_t* seen) const {
     if (*seen == changes()) return {};
     const std::lock_guard lock(mutex_);
@@ -54,9 +55,9 @@ class Revocations {
 
  private:
   std::atomic<bool> known_{true};
-  std::atomic<uint64_t> changes_{1};  // It is written under mutex_.
+  std::atomic<uint64_t> changes_{1};  // Writers must hold mutex_.
   mutable std::mutex mutex_;
-  std::map<std::string, uint32_t> generations_;  // guarded by mutex_
+  std::map<std::string, uint32_t> generations_;  // Guarded by mutex_.
 };
 
 }  // namespace kvstore

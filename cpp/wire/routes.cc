@@ -17,15 +17,17 @@ std::span<const uint8_t> bytes_of(const T& value) {
   return {reinterpret_cast<const uint8_t*>(&value), sizeof value};
 }
 
+// Reads a T from the start of `bytes`, padding with zeros if `bytes` is too short.
 template <class T>
-T front_of(std::span<const uint8_t> bytes) {  // What is missing is zero.
+T front_of(std::span<const uint8_t> bytes) {
   T value{};
   std::copy_n(bytes.begin(), std::min(sizeof value, bytes.size()),
               reinterpret_cast<uint8_t*>(&value));
   return value;
 }
 
-int ipv4_setting(const std::string& nic, const char* name) {  // The larger of two counts.
+// Returns the effective value of an IPv4 sysctl: the larger of the NIC's value and that of "all".
+int ipv4_setting(const std::string& nic, const char* name) {
   int own = 0, of_all = 0;
   std::ifstream("/proc/sys/net/ipv4/conf/" + nic + "/" + name) >> own;
   std::ifstream(std::string("/proc/sys/net/ipv4/conf/all/") + name) >> of_all;
@@ -42,7 +44,8 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
   if (destination.empty()) return std::nullopt;
   const int family = is_ipv6(ip) ? AF_INET6 : AF_INET;
   std::vector<uint8_t> request(sizeof(nlmsghdr));
-  const auto append = [&](std::span<const uint8_t> bytes) {  // All lengths are multiples of 4.
+  // Netlink's alignment needs no padding here, because all lengths are multiples of 4.
+  const auto append = [&](std::span<const uint8_t> bytes) {
     std::ranges::copy(bytes, std::back_inserter(request));
   };
   const auto add = [&](uint16_t type, std::span<const uint8_t> value) {
@@ -61,7 +64,8 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
   std::ranges::copy(bytes_of(head), request.begin());
   if (send(socket_.fd(), request.data(), request.size(), 0) < 0) return std::nullopt;
 
-  std::array<uint8_t, 1024> reply{};  // The kernel has answered when send() returns.
+  // The kernel queues its reply before send() returns, so recv() need not block.
+  std::array<uint8_t, 1024> reply{};
   const ssize_t received = recv(socket_.fd(), reply.data(), reply.size(), MSG_DONTWAIT);
   constexpr size_t kHeads = sizeof(nlmsghdr) + sizeof(rtmsg);
   if (received < static_cast<ssize_t>(kHeads) ||

@@ -1,5 +1,5 @@
-// What the kernel's routing tables and rules say of a destination.
-// Threads: one at a time. Owns: a netlink socket, which needs no privilege.
+// Routes asks the kernel how it would route packets to a destination. An instance owns a netlink
+// socket, which needs no privileges, and must be used by one thread at a time.
 #pragma once
 
 #include "wire/resolver.h"
@@ -9,24 +9,26 @@ namespace kvstore {
 class Routes {
  public:
   struct Route {
-    unsigned nic = 0;  // its index
+    unsigned nic = 0;  // Packets leave through the NIC with this interface index.
     bool has_gateway = false;
-    std::string source{};  // It is empty if the caller has named one.
+    // The kernel prefers this source address. It is empty if the caller specified one.
+    std::string source{};
   };
   Routes();
-  // Returns the way to another host: from this address and by this NIC, if they are given. There is
-  // none to this host itself, or where netlink is forbidden.
+  // Returns the route to `ip`, optionally from the source address `from` and through `nic`. Returns
+  // nullopt if `ip` is local or has no route, or if netlink is forbidden.
   std::optional<Route> to(const std::string& ip, const std::string& from = "", unsigned nic = 0);
 
  private:
   Descriptor socket_;
 };
 
-// Whether a socket may be bound to this NIC although others are in its subnet. By default any of them
-// answers ARP for all, and a bound socket takes no packet that comes in at another.
+// Returns whether a socket can safely be bound to this NIC when other NICs share its subnet. With
+// default sysctls it cannot: any NIC answers ARP for all local addresses, and a bound socket
+// ignores packets that arrive on another NIC.
 bool stands_alone(const LocalAddress& local);
-// In one flat subnet the kernel answers all clients by its first NIC. This binds an accepted socket
-// to the NIC of its address there.
+// Binds an accepted socket to the NIC that has its local address, if several NICs share the
+// client's subnet. Otherwise the kernel would send all replies through the first of those NICs.
 void answer_by_own_nic(int socket);
 
 }  // namespace kvstore

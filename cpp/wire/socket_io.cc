@@ -1,4 +1,4 @@
-// How bytes move through a socket (sockets.h).
+// This file implements the send and receive functions of sockets.h.
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -14,12 +14,13 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kIovecsMax = 1024;    // the kernel's own bound
-constexpr size_t kDescriptorsMax = 4;  // passed beside one message
+constexpr size_t kIovecsMax = 1024;    // The kernel accepts no more in one call (IOV_MAX).
+constexpr size_t kDescriptorsMax = 4;  // One message can pass this many file descriptors.
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// Flags for the next call: the socket's own slice bounds it, unless the deadline is closer.
+// Returns the flags for the next send or receive. A blocking call can take kIoSlice, so if the
+// deadline is closer than that, this function polls until the deadline and returns MSG_DONTWAIT.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();
@@ -32,7 +33,8 @@ int wait_if_close(int fd, short events, const Deadline& wait) {
 
 msghdr message_of(std::span<const iovec> pieces) {
   msghdr message{};
-  message.msg_iov = const_cast<iovec*>(pieces.data());  // the kernel only reads it
+  // The cast is safe, because the kernel does not modify the iovec array.
+  message.msg_iov = const_cast<iovec*>(pieces.data());
   message.msg_iovlen = std::min(pieces.size(), kIovecsMax);
   return message;
 }
@@ -67,7 +69,7 @@ std::span<iovec> skip_front(std::span<iovec> pieces, size_t bytes) {
   return pieces;
 }
 
-// ---- whole messages ----------------------------------------------------------------------------
+// ---- blocking I/O -------------------------------------------------------------------------------
 
 Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
   pieces = skip_front(pieces, 0);
@@ -84,7 +86,7 @@ Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait) {
 
 namespace {
 
-// Once; zero bytes: not yet.
+// Calls recvmsg() once. If no data has arrived yet, it returns kDone with `*received` set to zero.
 Io receive_once(int fd, std::span<const iovec> pieces, int flags,
                 std::vector<Descriptor>* descriptors, size_t* received) {
   msghdr message = message_of(pieces);
@@ -146,7 +148,8 @@ bool idle_and_alive(int fd) {
 }
 
 Delivery delivery_of(int fd) {
-  // The kernel's tcp_info is longer than the C library's. Linux has these two from 5.4 on.
+  // The C library's tcp_info lacks tcpi_notsent_bytes and tcpi_snd_wnd, so they are read by offset.
+  // Linux has both since 5.4.
   constexpr size_t kNotSentAt = 144 / sizeof(uint32_t), kWindowAt = 228 / sizeof(uint32_t);
   uint32_t words[kWindowAt + 1] = {};
   socklen_t bytes = sizeof words;
@@ -154,14 +157,14 @@ Delivery delivery_of(int fd) {
   tcp_info info{};
   memcpy(&info, words, std::min(sizeof info, sizeof words));
   const uint32_t not_sent = words[kNotSentAt];
-  // Without a route, bytes stay unsent although the window is open.
+  // If the route is lost, bytes stay unsent even though the peer's receive window has room.
   const bool stuck = not_sent > 0 && words[kWindowAt] >= std::min(not_sent, info.tcpi_snd_mss);
   return {info.tcpi_unacked == 0 && not_sent == 0, info.tcpi_unacked > 0 || stuck,
           std::min(info.tcpi_last_ack_recv, info.tcpi_last_data_recv) * kMillisecond,
           Nanos{info.tcpi_rtt} * 1000};
 }
 
-// ---- the server's side -------------------------------------------------------------------------
+// ---- non-blocking I/O for servers ---------------------------------------------------------------
 
 Moved receive_some(int fd, std::span<iovec> pieces) {
   msghdr message = message_of(pieces);

@@ -27,7 +27,7 @@
 #include "wire/resolver.h"
 
 #ifndef SO_PEERPIDFD
-#define SO_PEERPIDFD 77  // Linux 6.5; older headers lack it
+#define SO_PEERPIDFD 77  // Headers before Linux 6.5 lack this option.
 #endif
 
 namespace kvstore {
@@ -38,7 +38,9 @@ constexpr int kBacklog = 1024;
 // ---- fork --------------------------------------------------------------------------------------
 
 std::mutex open_mutex;
-std::unordered_set<int>& open_sockets() {  // guarded by open_mutex; lives to the very end
+// Returns the set of open descriptors, which open_mutex guards. The set is never destroyed, so it
+// stays usable during exit.
+std::unordered_set<int>& open_sockets() {
   static auto* const sockets = new std::unordered_set<int>();
   return *sockets;
 }
@@ -98,11 +100,12 @@ std::string numeric(const sockaddr* address, socklen_t bytes, uint16_t* port) {
 
 template <class T>
 void set_option(int fd, int level, int option, T value) {
-  // A hint: where a kernel has it not, the connection works without.
+  // Errors are ignored, because the connection also works on a kernel that lacks the option.
   setsockopt(fd, level, option, &value, sizeof value);
 }
 
-// A peer whose machine is gone is noticed after some 25 seconds, in the middle of a message too.
+// Disables Nagle's algorithm, and sets timeouts that detect a dead host after about 25 seconds,
+// even in the middle of a message.
 void tune_tcp(int fd) {
   set_option(fd, IPPROTO_TCP, TCP_NODELAY, 1);
   set_option(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
@@ -145,7 +148,8 @@ Descriptor& Descriptor::operator=(Descriptor&& other) noexcept {
 void Descriptor::reset() {
   if (fd_ < 0) return;
   const std::lock_guard lock(open_mutex);
-  if (open_sockets().erase(fd_) > 0) close(fd_);  // else a fork has closed it: the number is free
+  // If fd_ is not in the set, the fork handler has closed it, and the number may have been reused.
+  if (open_sockets().erase(fd_) > 0) close(fd_);
   fd_ = -1;
 }
 
@@ -155,7 +159,8 @@ Event::Event() : descriptor_(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
 
 void Event::signal() const {
   const uint64_t one = 1;
-  // Fails only if the count is at its maximum: then the reader is told already.
+  // The write fails only if the counter is at its maximum, and then the eventfd is already
+  // readable.
   [[maybe_unused]] const ssize_t written = write(fd(), &one, sizeof one);
 }
 
@@ -201,7 +206,8 @@ std::string Address::text() const {
 
 namespace {
 
-// Returns the connection's errno, which is ETIMEDOUT or ECANCELED if the wait has ended.
+// Waits for a non-blocking connect(). Returns 0 on success, ETIMEDOUT or ECANCELED if the wait
+// ended first, or else the socket's error.
 int finish_connect(int fd, const Deadline& wait) {
   while (true) {
     const Io over = check_deadline(wait);
@@ -223,7 +229,8 @@ Descriptor open_socket(int family, std::string* error) {
   return socket;
 }
 
-// The port is chosen by connect(), which can give one port to several destinations.
+// Binds the socket to a source address and NIC. The choice of port is left to connect(), which can
+// reuse one port for several destinations.
 bool bind_via(int fd, const Via& via, std::string* error) {
   if (!via.nic.empty()) bind_to_nic(fd, via.nic);
   if (via.ip.empty()) return true;
@@ -241,7 +248,7 @@ Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, con
   Descriptor socket = open_socket(family, error);
   if (!socket || !bind_via(socket.fd(), via, error)) return {};
   if (family != AF_UNIX) tune_tcp(socket.fd());
-  // A unix socket whose backlog is full says EAGAIN; a later try finds room.
+  // A unix socket with a full backlog fails with EAGAIN, so a later attempt may succeed.
   int failed = connect(socket.fd(), address, bytes) == 0 ? 0 : errno;
   if (failed == EINPROGRESS) failed = finish_connect(socket.fd(), wait);
   if (failed != 0) {
@@ -268,7 +275,7 @@ Descriptor listen_one(int family, const sockaddr* address, socklen_t bytes, std:
   return socket;
 }
 
-// Whether somebody answers at the path.
+// Returns false only if it is certain that no process listens on this unix socket.
 bool answers(const sockaddr_un& address) {
   const Descriptor probe(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   if (!probe) return true;
@@ -296,7 +303,8 @@ Descriptor connect_to(const Address& address, const Via& via, const Deadline& wa
   for (size_t i = 0; i < ips.size(); ++i) {
     const Resolved found = resolve({ips[i], address.port, {}}, false, error);
     if (found == nullptr) continue;
-    Deadline own = wait;  // An address that is silent leaves the others their share of the time.
+    // The remaining time is split evenly, so that one unresponsive address cannot use all of it.
+    Deadline own = wait;
     const Nanos now = monotonic_now();
     if (own.deadline != kNever)
       own.deadline = now + (own.deadline - now) / std::ssize(std::span(ips).subspan(i));
@@ -315,7 +323,7 @@ Descriptor listen_on(const Address& address, Address* bound, std::string* error)
     sockaddr_un name;
     if (!fill_unix(address.path, &name, error)) return {};
     struct stat what;
-    // What a node left that was killed; never a file, nor a socket somebody listens on.
+    // Remove a stale socket left by a killed node, but never a regular file or a socket in use.
     if (lstat(address.path.c_str(), &what) == 0 && S_ISSOCK(what.st_mode) && !answers(name))
       unlink(address.path.c_str());
     return listen_one(AF_UNIX, reinterpret_cast<const sockaddr*>(&name), sizeof name, error);

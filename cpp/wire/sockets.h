@@ -1,8 +1,7 @@
-// Sockets: addresses, connecting, listening, and whole messages with a deadline.
+// This header wraps TCP and unix sockets: addresses, connecting, listening, and I/O with deadlines.
 //
-// Threads: functions of their arguments; a Descriptor belongs to one thread at a time.
-// Owns: a Descriptor its descriptor. None outlives a fork: the child closes its copies at once, so
-//   that a peer sees the end of the process it talks to.
+// The functions are thread-safe, but a Descriptor must be used by one thread at a time. A forked
+// child closes all Descriptors at once, so that a peer sees EOF when the parent process dies.
 #pragma once
 
 #include <sys/types.h>
@@ -21,8 +20,8 @@
 
 namespace kvstore {
 
-// A socket, or whatever else the kernel names by a number; closed with its owner, and in a forked
-// child at once.
+// Descriptor owns a file descriptor. It is closed on destruction, and immediately in a forked
+// child.
 class Descriptor {
  public:
   Descriptor() = default;
@@ -40,8 +39,8 @@ class Descriptor {
   int fd_ = -1;
 };
 
-// Readable from signal() to quiet(): for a thread that waits in a poll. Throws system_error where
-// no descriptor is left.
+// Event is an eventfd that wakes a polling thread: signal() makes it readable, and quiet() resets
+// it. The constructor throws system_error if the process is out of file descriptors.
 class Event {
  public:
   Event();
@@ -53,19 +52,19 @@ class Event {
   Descriptor descriptor_;
 };
 
-// Where a node listens: "host:port", "[::1]:port", or the path of a unix socket ("/run/kv.sock",
+// An Address is "host:port", "[::1]:port", or the path of a unix socket ("/run/kv.sock",
 // "unix:kv.sock").
 struct Address {
   std::string host;
   uint16_t port = 0;
-  std::string path;  // unix; host and port are unused then
+  std::string path;  // A unix socket has a path instead of a host and port.
 
   static std::optional<Address> parse(const std::string& text, std::string* error);
   bool local() const { return !path.empty(); }
   std::string text() const;
 };
 
-// Somebody who is asked now and then, during a wait, whether the connection's path has failed.
+// A waiting call polls its StallWatch to learn whether the connection's network path has failed.
 class StallWatch {
  public:
   virtual bool stalled() = 0;
@@ -74,84 +73,93 @@ class StallWatch {
   ~StallWatch() = default;
 };
 
-// How long, and for whom, one call waits.
+// A Deadline holds everything that can end a wait: a time limit, cancellation, a signal or a stall.
 struct Deadline {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   Interrupt* interrupt = Interrupt::mine;
-  StallWatch* watch = nullptr;  // A stall ends the wait as kLost.
+  StallWatch* watch = nullptr;  // If the watch reports a stall, the wait returns Io::kLost.
 };
 
-// A call looks at all of these this often while it waits.
+// A blocked call checks its Deadline at this interval.
 inline constexpr Nanos kIoSlice = 50 * kMillisecond;
 
-enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };  // by the peer's words
+// Io is the result of a network operation. kRefused means that the peer explicitly rejected it.
+enum class Io : uint8_t { kDone, kTimedOut, kCancelled, kLost, kRefused };
 
-// kDone: not yet. REQUIRES: no lock is held.
+// Returns kDone if the wait may continue, or else the reason to stop.
+// REQUIRES: no lock is held, because signal handlers may run.
 Io check_deadline(const Deadline& wait);
 
-// The source address and the NIC to which a socket is bound. The kernel chooses what is empty.
+// Via names the source address and NIC to bind a socket to. An empty field is left to the kernel.
 struct Via {
   std::string ip, nic;
   bool operator==(const Via&) const = default;
 };
-// Before Linux 5.7 this does nothing without CAP_NET_RAW, and the source address has to do.
+// Binds a socket to a NIC. Before Linux 5.7 this silently fails without CAP_NET_RAW, and only the
+// source address then influences the route.
 void bind_to_nic(int fd, const std::string& nic);
 
-// Blocking sockets whose system calls return after kIoSlice at most. `nobody_listens` says
-// whether the host itself has refused the connection, at each of its addresses.
+// Returns a connected blocking socket whose system calls time out after kIoSlice. On failure,
+// `*nobody_listens` is true if every address of the host refused the connection.
 Descriptor connect_to(const Address& address, const Via& via, const Deadline& wait,
                       std::string* error, bool* nobody_listens);
-// Not blocking, and its address as bound (a port of 0 is chosen by the system).
+// Returns a non-blocking listening socket. `*bound` receives its actual address, including the port
+// that the kernel chose if port 0 was requested.
 Descriptor listen_on(const Address& address, Address* bound, std::string* error);
 
-// Sends, or fills, all of it. `pieces` are used up.
+// send_all() and receive_all() transfer every byte of `pieces`, and modify the iovecs as they go.
 Io send_all(int fd, std::span<iovec> pieces, const Deadline& wait);
 Io receive_all(int fd, std::span<iovec> pieces, const Deadline& wait);
-// Receives at least `least` bytes into `out`, and what else is there by then. `descriptors`: those
-// passed beside the bytes, or null.
+// Receives at least `least` bytes into `out`, and more if they have already arrived. File
+// descriptors passed with the bytes are appended to `descriptors`, unless it is null.
 Io receive_some_of(int fd, std::span<uint8_t> out, size_t least, const Deadline& wait,
                    std::vector<Descriptor>* descriptors, size_t* received);
-// Waits for the first byte without sleeping, up to `spin`; true if it came.
+// Busy-waits for at most `spin`, and returns whether the socket has become readable.
 bool spin_for_input(int fd, Nanos spin);
-// Whether the peer has gone, or has said something nobody asked for; at once.
+// Returns true if the connection is still open and has no unread input. The call never blocks.
 bool idle_and_alive(int fd);
 
-// What the kernel knows of a TCP connection. A peer's kernel acknowledges bytes also while its
-// process is slow or frozen, so this tells a failed path from a busy peer.
+// Delivery is the kernel's view of a TCP connection. A peer's kernel acknowledges bytes even while
+// its process is slow or frozen, so this distinguishes a failed path from a busy peer.
 struct Delivery {
-  bool drained = true;   // All that was written is acknowledged.
-  bool awaited = false;  // An acknowledgement is due; none is while the peer's window is closed.
-  Nanos quiet = 0;       // since the last packet came
+  bool drained = true;  // The peer has acknowledged every byte written.
+  // A TCP acknowledgement is outstanding. Bytes held back by a full receive window do not count.
+  bool awaited = false;
+  Nanos quiet = 0;  // No packet has arrived for this long.
   Nanos round_trip = 0;
 };
 Delivery delivery_of(int fd);
 
-// ---- the server's side: never waits ------------------------------------------------------------
+// ---- non-blocking I/O for servers ---------------------------------------------------------------
 
 struct Moved {
-  enum Kind : uint8_t { kSome, kNothing, kOver } kind = kNothing;  // kOver: the peer has gone
+  // kNothing means that the call would block, and kOver that the connection has ended.
+  enum Kind : uint8_t { kSome, kNothing, kOver } kind = kNothing;
   size_t bytes = 0;
 };
 Moved receive_some(int fd, std::span<iovec> pieces);
 Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> descriptors = {});
-// The socket refers to the file's pages until its peer has read them. REQUIRES: SIGPIPE is blocked.
+// Sends part of a file without copying it, so the socket references the file's pages until the peer
+// has read them. REQUIRES: SIGPIPE is blocked.
 Moved lend_some(int fd, int file, uint64_t offset, size_t bytes);
-// None: nobody waits. `exhausted`: this process, or the machine, has no descriptors left.
+// Returns the next pending connection, or nullopt. `*exhausted` is set if the process or the host
+// has run out of file descriptors or memory.
 std::optional<Descriptor> accept_from(int listener, bool* exhausted);
 
-// The process at the other end of a unix socket, as the kernel knows it.
+// PeerProcess identifies the process at the other end of a unix socket.
 struct PeerProcess {
-  pid_t pid = 0;       // zero: it has no name here (another container)
-  uint64_t inode = 0;  // of its pidfd: one a process, from Linux 6.9 on
-  Descriptor pidfd;    // readable once it is dead; none where the kernel cannot tell
+  pid_t pid = 0;       // The pid is zero if the process is in another container's PID namespace.
+  uint64_t inode = 0;  // The pidfd's inode identifies the process uniquely since Linux 6.9.
+  // The pidfd becomes readable when the process dies. It is unset if the kernel provides none.
+  Descriptor pidfd;
   bool is(const PeerProcess& other) const { return pid == other.pid && inode == other.inode; }
   std::string name() const { return pid == 0 ? "another container" : std::to_string(pid); }
 };
 PeerProcess peer_process(int fd);
 
-// What is left of `pieces` once that many bytes have moved.
+// Drops the first `bytes` bytes from `pieces` in place, and returns the remaining iovecs.
 std::span<iovec> skip_front(std::span<iovec> pieces, size_t bytes);
-std::string machine_name();  // the same in each of its containers
+std::string machine_name();  // Returns the host's boot id, which all its containers share.
 
 }  // namespace kvstore

@@ -1,5 +1,5 @@
-// A cluster's secret, which may be rotated while connections are made with it.
-// Threads: any. Copies share one value.
+// Token holds a cluster's secret, which may be rotated while connections are being authenticated.
+// The class is thread-safe, and all copies of a Token share one value.
 #pragma once
 
 #include <atomic>
@@ -15,8 +15,8 @@ namespace kvstore {
 class Token {
  public:
   struct Secrets {
-    std::string current;              // It is empty if there is no token.
-    std::optional<std::string> also;  // A server accepts this one too, during a rotation.
+    std::string current;              // The secret is empty if no token is configured.
+    std::optional<std::string> also;  // A server also accepts this secret during a rotation.
   };
 
   Token() = default;
@@ -36,7 +36,7 @@ class Token {
  private:
   struct Shared {
     std::mutex mutex;
-    Secrets secrets;  // guarded by mutex
+    Secrets secrets;  // Guarded by mutex.
     std::atomic<uint64_t> changes{0};
   };
   std::shared_ptr<Shared> shared_ = std::make_shared<Shared>();

@@ -15,27 +15,28 @@ namespace kvstore {
 
 namespace {
 
-constexpr unsigned kMajor = 1, kMinor = 10;  // of the interface we mean
+constexpr unsigned kMajor = 1, kMinor = 10;  // We request this version of the UCX API.
 constexpr std::pair kRdmaRelease(1U, 16U);
 constexpr int kPauseMs = 50;
-constexpr uint64_t kPageBytesMax = 65536;  // on aarch64
+constexpr uint64_t kPageBytesMax = 65536;  // Pages can be this large on aarch64.
 
-// Of this process: there is one, and it stays. What failed is tried again by the next call.
+// Opened holds the process-wide UCX state. Failures are not cached, so the next call retries.
 struct Opened {
-  std::atomic_flag has_warned;  // of several copies
+  std::atomic_flag has_warned;  // The warning about multiple UCX copies is logged only once.
   std::mutex mutex;
-  // Guarded by mutex.
-  std::string beside;  // the path that look_at() has named
+  // The mutex guards the fields below.
+  std::string beside;  // Fabric::look_at() sets this alternative path of the UCX library.
   std::unique_ptr<const UcxLibrary> library;
-  std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // by NIC
+  std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // The key is the NIC's name.
 };
 
 Opened& opened_here() {
-  static Opened& one = *new Opened();  // never destroyed: threads may use it until the end
+  // The state is never destroyed, because other threads may use it during exit.
+  static Opened& one = *new Opened();
   return one;
 }
 
-// REQUIRES: its mutex is held.
+// Loads UCX if necessary, and returns whether it is available. REQUIRES: process.mutex is held.
 bool has_library(Opened& process, std::string* error) {
   if (process.library == nullptr) process.library = UcxLibrary::open(process.beside, error);
   return process.library != nullptr;
@@ -49,11 +50,10 @@ void warn_of_ucx_copies() {
                             ", before kvstore connects");
 }
 
-bool is_rdma(const std::string& nic) {
-  return nic.find(':') != std::string::npos;
-}  // It has a port.
+// Only the names of RDMA NICs include a port, as in "mlx5_0:1".
+bool is_rdma(const std::string& nic) { return nic.find(':') != std::string::npos; }
 
-// Returns the netdev under a Soft-RoCE NIC, and nothing for any other.
+// Returns the network interface under a Soft-RoCE NIC, or "" for any other NIC.
 std::string soft_roce_netdev(const std::string& nic) {
   std::string netdev;
   std::ifstream("/sys/class/infiniband/" + nic.substr(0, nic.find(':')) + "/parent") >> netdev;
@@ -106,8 +106,8 @@ Fabrics Fabric::open_all(std::string* error) {
   return fabrics;
 }
 
-// UCX lists what UCX_NET_DEVICES and UCX_TLS allow, and no port that is down. Without an RDMA NIC,
-// several devices that the user has named take their place.
+// Lists the RDMA NICs that are up and that UCX_NET_DEVICES and UCX_TLS allow. If there are none and
+// UCX_NET_DEVICES names several devices, the TCP devices are listed instead.
 bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context("", error)) return false;
   const std::string printed = resources();
@@ -147,8 +147,9 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   const auto set = [&](const char* name, const std::string& value, const char* what) {
     return worked(library_.modify_config(config, name, value.c_str()), what, error);
   };
-  // Soft-RoCE fails a queue pair that sends while its link is down, and UCX aborts if that is one
-  // for datagrams (UD). So its connection setup and its keepalives go over TCP on the same link.
+  // Soft-RoCE fails a queue pair that sends while its link is down, and UCX aborts the process if
+  // it is a datagram (UD) queue pair. Connection setup and keepalives therefore use TCP on the same
+  // link.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "do without datagrams")) return false;
   if (!devices.empty() &&
@@ -167,7 +168,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
     return false;
-  // A worker fills its receive queues with 4,096 buffers of 8 KiB each. Reads use none of them.
+  // By default a worker fills its receive queues with 4,096 buffers of 8 KiB each. RDMA reads use
+  // none of them, so shorter queues save memory.
   if (is_rdma(nic_) && ucx_settings("_RX_QUEUE_LEN").empty() &&
       !set("IB_RX_QUEUE_LEN", "512", "shorten its queues"))
     return false;
@@ -179,7 +181,8 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// A context in which UCX chooses would take an EFA too, so it is opened again with the other devices.
+// Reopens the context without AWS EFA devices if UCX selected one although the user did not ask for
+// its `srd` transport. is_srd_asked_for() explains the risk.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;
@@ -218,7 +221,7 @@ bool Fabric::start(std::string* error) {
   address_.assign(static_cast<const char*>(address), bytes);
   constexpr uint64_t kMemoryKinds = 4, kCuda = 2;
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
-  // Its older way of choosing protocols would copy short reads to a GPU by the host's processor.
+  // UCX's older protocol selection would use the CPU to copy short reads into GPU memory.
   const std::string choice = ucx_settings("_PROTO_ENABLE");
   const bool chooses_well = release_ >= kRdmaRelease && (choice.empty() || choice.ends_with("y"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
@@ -259,7 +262,8 @@ Fabric::~Fabric() {
   if (context_ != nullptr) library_.close_context(context_);
 }
 
-// Helps others to read. The reader's keepalives, which find dead peers, run only in its progress.
+// Runs the fabric's progress thread, which serves peers' reads. It also drives reader_, because UCX
+// sends the keepalives that detect dead peers only while a worker is progressed.
 void Fabric::progress() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
@@ -270,7 +274,7 @@ void Fabric::progress() {
     }
     const bool drained = drain();
     const bool quiet = steps == 0 && library_.arm(server_) == kUcxDone;
-    lock.unlock();  // others may call the library
+    lock.unlock();  // Other threads may call UCX while this one waits.
     pollfd ready{wake_, POLLIN, 0};
     if (quiet) poll(&ready, 1, drained ? kPauseMs : 1);
     while (wanted_.load() > 0) std::this_thread::sleep_for(kLookAtReads);
@@ -278,7 +282,8 @@ void Fabric::progress() {
   }
 }
 
-// A mutex is not fair: the fabric's own thread, which is always back at once, gives way.
+// Locks mutex_ ahead of the progress thread. std::mutex is not fair, so that thread would otherwise
+// relock it immediately and starve the callers.
 std::unique_lock<std::mutex> Fabric::turn() {
   wanted_.fetch_add(1);
   std::unique_lock lock(mutex_);
@@ -286,7 +291,7 @@ std::unique_lock<std::mutex> Fabric::turn() {
   return lock;
 }
 
-// ---- lent memory -------------------------------------------------------------------------------
+// ---- registered memory --------------------------------------------------------------------------
 
 bool Fabric::map(std::span<uint8_t> memory, void** handle, std::string* key, std::string* error) {
   constexpr uint64_t kAddress = 1, kLength = 2, kAccess = 8;
@@ -341,7 +346,8 @@ void Fabric::give_staging(StagingBuffer* staging) {
   idle_.push_back(staging);
 }
 
-// Regions may overlap.
+// Returns whether one registered region contains the whole range. Regions may overlap, so checking
+// only the nearest one is not enough.
 bool Fabric::is_lent(Range range) const {
   const auto after = lent_.upper_bound({range.source, UINT64_MAX});
   return std::any_of(std::make_reverse_iterator(after), lent_.rend(), [&](const auto& region) {
@@ -350,7 +356,8 @@ bool Fabric::is_lent(Range range) const {
   });
 }
 
-// For a target that spans two regions, the library would register both again as one.
+// Splits copies at the boundaries of registered regions. If a target spanned two regions, UCX would
+// register both again as one.
 std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());

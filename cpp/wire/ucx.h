@@ -1,16 +1,17 @@
-// Memory of other processes and machines, read over UCX: by RDMA where there is a NIC for it, by
-// shared memory or TCP elsewhere. The library is opened at run time: without it everything else
-// works. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
+// A Fabric reads other processes' memory over UCX: by RDMA if there is a suitable NIC, and by
+// shared memory or TCP otherwise. UCX is loaded at run time, so the rest of kvstore works without
+// it. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
 //
-// Each NIC has a fabric of its own, because UCX fails a whole connection with one of its lanes, and
-//   then chooses the dead NIC again.
-// An RDMA NIC has two workers: one that others read by, and one that reads all peers. Elsewhere each
-//   connection has its own, since UCX closes a TCP connection's sockets only with its worker.
-// Who receives bytes reads them; nobody writes into another's memory. So nothing comes late: once
-//   read() has returned, nobody touches its targets.
-// Threads: any. A fabric has one of its own, which also helps others to read where a way has no
-//   reads of its own.
-// Owns: its connections, and what it has registered.
+// Each NIC has its own Fabric, because UCX fails a whole connection when one of its lanes fails,
+// and then selects the dead NIC again. An RDMA NIC has two workers: one serves peers, and one reads
+// from all peers. Without RDMA each connection has its own worker, because UCX closes a TCP
+// connection's sockets only together with its worker.
+//
+// The receiver starts every transfer, and nobody writes to remote memory. Therefore no data arrives
+// late: once read() has returned, its targets are not touched again.
+//
+// A Fabric is thread-safe. It owns its connections, its memory registrations and a progress thread,
+// which also serves peers' reads on transports that lack one-sided reads.
 #pragma once
 
 #include <atomic>
@@ -34,7 +35,7 @@ namespace kvstore {
 struct UcxLibrary;
 struct MessageOrigin;
 
-// Blocks on their way pass through so much at once.
+// Transfers through a staging buffer move this many bytes at a time.
 inline constexpr uint64_t kStagingBufferBytes = uint64_t{8} << 20;
 
 class Fabric;
@@ -42,28 +43,31 @@ using Fabrics = std::vector<std::shared_ptr<Fabric>>;
 
 class Fabric : public std::enable_shared_from_this<Fabric> {
  public:
-  // Names a library beside the system's (see UcxLibrary::open). Before the first open().
+  // Sets the path of an alternative to the system's UCX library (see UcxLibrary::open). Call this
+  // before the first open().
   static void look_at(const std::string& path);
-  // This process's for one NIC, or without `nic` the one in which UCX chooses. Null, with why.
+  // Returns the process-wide fabric for `nic`. If `nic` is empty, UCX selects the devices. On
+  // failure, returns null and sets `*error`.
   static std::shared_ptr<Fabric> open(std::string* error, const std::string& nic = "");
-  // One for each NIC, or the one in which UCX chooses if there is no NIC. A NIC that cannot be
-  // opened is left out with a warning. Empty, with why.
+  // Returns one fabric per NIC, or a single default fabric if no NIC is found. A NIC that fails to
+  // open is skipped with a warning. If none opens, the result is empty and `*error` is set.
   static Fabrics open_all(std::string* error);
   ~Fabric();
   Fabric(const Fabric&) = delete;
   Fabric& operator=(const Fabric&) = delete;
 
-  const std::string& nic() const { return nic_; }          // "mlx5_0:1"
-  const std::string& address() const { return address_; }  // by which others reach it
-  const std::string& version() const { return version_; }  // of the library
+  const std::string& nic() const { return nic_; }          // Returns a name such as "mlx5_0:1".
+  const std::string& address() const { return address_; }  // Peers connect to this UCX address.
+  const std::string& version() const { return version_; }  // Returns the UCX library's version.
 
-  // Memory that others may read while this lives.
+  // A Region is registered memory, which peers may read until the Region is destroyed.
   class Region {
    public:
     ~Region();
     Region(const Region&) = delete;
     Region& operator=(const Region&) = delete;
-    const std::string& key() const { return key_; }  // what a reader needs, beside addresses
+    // Returns the packed remote key (rkey) that a peer needs to read the region.
+    const std::string& key() const { return key_; }
 
    private:
     friend class Fabric;
@@ -75,37 +79,42 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::string key_;
   };
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
-  // A node has lent all of its pool here. Until then, a read into the pool would register its target.
+  // A node sets has_pool once its whole pool is registered with this fabric. Until then, UCX would
+  // have to register the target of each read into the pool.
   std::atomic<bool> has_pool{false};
-  // A lend() is under way that may take minutes. New reads then wait only until their deadline.
+  // This flag is set during a memory registration that may hold the mutex for minutes. New reads
+  // then wait for the flag instead of the mutex, so that they can time out.
   std::atomic<bool> is_held_up{false};
 
-  // Registered memory for blocks on their way. It lives as long as the fabric: registering takes
-  // time, and a peer that was asked to read it may come late.
+  // A StagingBuffer is registered memory for blocks in transit. It lives as long as the fabric,
+  // because registration is slow and a peer may still read it after a timeout.
   struct StagingBuffer {
     std::unique_ptr<uint8_t[]> allocation;
-    std::span<uint8_t> memory;  // Its pages are its own, so that it can be pinned for a GPU.
+    std::span<uint8_t> memory;  // The memory is page-aligned, so it can be pinned for a GPU.
     void* handle = nullptr;
     std::string key;
-    std::shared_ptr<void> pin;  // Whoever has taken the passage may set it.
+    std::shared_ptr<void> pin;  // The buffer's current user may attach its GPU pinning here.
   };
-  StagingBuffer* take_staging(uint64_t bytes, std::string* error);  // null, with why
+  // Returns a buffer of at least `bytes`. On failure, returns null and sets `*error`.
+  StagingBuffer* take_staging(uint64_t bytes, std::string* error);
   void give_staging(StagingBuffer* staging);
 
-  // The ways that reads of the fabric at this address take, "rc_mlx5/mlx5_0:1"; with "(reads
-  // emulated by messages)" where the other side must help. Empty: there is none.
+  // Names the UCX lanes used to read from `address`, such as "rc_mlx5/mlx5_0:1", or returns "" if
+  // no connection can be made. Without one-sided reads, `*emulated` is set and the text ends in
+  // "(reads emulated by messages)".
   std::string lanes(const std::string& address, bool* emulated);
   // Returns why the NIC must not read and write a GPU's memory, or null if it may.
   const char* gpudirect_refusal() const;
 
   struct Copy {
     uint8_t* target;
-    uint64_t source;  // its address there
+    uint64_t source;  // The source is an address in the peer's memory.
     uint64_t bytes;
-    const std::string* key;  // of the one region there that has all of them
+    const std::string* key;  // The remote key must cover the whole source range.
   };
-  // All of them, or not kDone. Reads that a NIC has begun get timing.network.rdma_finish beyond the
-  // deadline, since only the end of their connection can stop them.
+  // Reads from the peer at `address`, and returns kDone only if every copy completed. Reads already
+  // posted to the NIC may exceed the deadline by timing.network.rdma_finish, because only closing
+  // their connection can stop them.
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -113,48 +122,52 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;
     uint64_t bytes;
   };
-  // A connection to another fabric. One over a NIC takes long to make, so all reads share it.
-  // Without a NIC each read under way has its own.
+  // A UcxConnection links this fabric to a peer's. An RDMA connection is slow to set up, so all
+  // reads share it. If reads are emulated by messages, each concurrent read has its own.
   struct UcxConnection {
     const UcxLibrary& library;
     const std::string address;
-    void* worker = nullptr;    // its own, or the fabric's reader; null once the line is closed
-    void* endpoint = nullptr;  // It is null once the line is cut.
+    // The connection has its own worker, or shares reader_. close() sets the pointer to null.
+    void* worker = nullptr;
+    void* endpoint = nullptr;  // cut() sets the endpoint to null.
     std::string lanes;
-    bool reads = false;  // a lane does by itself
+    bool reads = false;  // The connection supports one-sided reads.
     bool lost = false;
     bool used = false;
     size_t users = 0;
-    size_t posted = 0;      // requests that the library has not ended
-    size_t awaited = 0;     // answers
-    size_t owed = 0;        // the same, with those that nobody waits for any more
-    Nanos moved = 0;        // when something came last, or it became idle
-    uint32_t question = 0;  // the last one
+    size_t posted = 0;   // UCX has not yet completed this many requests.
+    size_t awaited = 0;  // The current read still needs this many replies.
+    size_t owed = 0;     // This many replies are outstanding, including those of abandoned reads.
+    Nanos moved = 0;     // The connection last had traffic or became idle at this time.
+    uint32_t question = 0;  // Replies must carry this sequence number of the latest request.
     std::vector<Range> ranges;
     std::vector<Copy> asked;
-    std::map<std::string, void*> keys;  // as the endpoint wants them
+    std::map<std::string, void*> keys;  // This cache maps packed remote keys to unpacked ones.
   };
-  struct Reading {  // one call's share of a line's requests
+  struct Reading {  // A Reading counts one call's outstanding requests on a shared connection.
     UcxConnection& connection;
     size_t posted = 0;
   };
   struct Answer;
-  static constexpr unsigned kQuestion = 1, kAnswer = 2;  // messages
-  static constexpr int kStepsMax = 64;  // of the library, while nobody else may call it
+  // Emulated reads use these active-message ids for their requests and replies.
+  static constexpr unsigned kQuestion = 1, kAnswer = 2;
+  // A worker is progressed at most this many times in a row, because that holds the mutex.
+  static constexpr int kStepsMax = 64;
   static constexpr std::chrono::microseconds kLookAtReads{20};
 
   Fabric(const UcxLibrary& library, std::string nic);
   bool start(std::string* error);
-  bool open_context(const std::string& devices, std::string* error);  // Empty allows all devices.
-  std::string resources() const;  // It returns what UCX prints of the context.
+  // Opens the UCX context on the given devices, or on all devices if `devices` is empty.
+  bool open_context(const std::string& devices, std::string* error);
+  std::string resources() const;  // Returns UCX's printed description of the context.
   bool leave_out_srd(std::string* error);
   bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
-  // Its messages of this id go to `handle`, if there is one.
+  // Creates a UCX worker. Unless `handle` is null, it is called for active messages with this id.
   bool open_worker(void** worker, unsigned id, Handler* handle, void* of, std::string* error) const;
   bool worked(int8_t status, const char* what, std::string* error) const;
-  // REQUIRES: mutex_
+  // Registers memory with UCX and packs its remote key. REQUIRES: mutex_ is held.
   bool map(std::span<uint8_t> memory, void** handle, std::string* key, std::string* error);
   void progress();
   Io read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
@@ -165,23 +178,25 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
                       std::span<const Copy> copies, const Deadline& wait);
   Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
   std::unique_lock<std::mutex> turn();
-  // REQUIRES (all): mutex_
-  std::shared_ptr<UcxConnection> take_line(const std::string& address);  // null: there is none
+  // The functions below require that mutex_ is held.
+  std::shared_ptr<UcxConnection> take_line(const std::string& address);
   std::shared_ptr<UcxConnection> open_line(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
   void give_line(std::shared_ptr<UcxConnection> connection);
-  bool drain();  // false: there is more to come
+  // Closes expired connections. Returns false while an idle connection still expects replies.
+  bool drain();
   bool outlives_idling(UcxConnection& connection);
   void cut(UcxConnection& connection);
   void close(UcxConnection& connection);
   bool is_lent(Range range) const;
   std::vector<Copy> within_regions(std::span<const Copy> copies) const;
   void* key_of(UcxConnection& connection, const std::string& packed);
-  // Begin to read the first of them; how many.
+  // post() and ask() start reading a prefix of `copies`, and return the length of that prefix.
   size_t post(Reading& reading, std::span<const Copy> copies);
   size_t ask(UcxConnection& connection, std::span<const Copy> copies);
-  static void posted_done(void* request, int8_t status, void* of);  // of a line
-  static void read_done(void* request, int8_t status, void* of);    // of a reading
+  // UCX calls posted_done() when a request completes. `of` points to its UcxConnection.
+  static void posted_done(void* request, int8_t status, void* of);
+  static void read_done(void* request, int8_t status, void* of);  // `of` points to a Reading.
   static Handler answer, take_answer;
 
   const UcxLibrary& library_;
@@ -193,19 +208,20 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool knows_gpus_ = false;
   bool has_srd_ = false;
   void* context_ = nullptr;
-  void* server_ = nullptr;      // a worker, by which others read here
-  void* reader_ = nullptr;      // the worker that reads all peers of an RDMA NIC; else null
-  int wake_ = -1;               // the server's descriptor
-  std::atomic<int> wanted_{0};  // who waits for the mutex
-  std::mutex mutex_;            // around every call of the library
+  void* server_ = nullptr;  // Peers read our memory through this worker.
+  void* reader_ = nullptr;  // This worker reads from all peers. It is null unless the NIC has RDMA.
+  int wake_ = -1;           // This descriptor becomes readable when server_ has work.
+  std::atomic<int> wanted_{0};  // This many threads are waiting for mutex_.
+  std::mutex mutex_;            // Every call into UCX must hold this mutex.
   bool stopping_ = false;
-  std::multiset<std::pair<uint64_t, uint64_t>> lent_;  // what others may read: begin, bytes
-  size_t answering_ = 0;                               // answers that have not left
-  std::deque<std::shared_ptr<UcxConnection>>
-      connections_;  // idle or shared, the last used at the end
+  // Peers may read these registered regions, stored as (address, bytes).
+  std::multiset<std::pair<uint64_t, uint64_t>> lent_;
+  size_t answering_ = 0;  // This many replies to emulated reads are still being sent.
+  // Idle and shared connections are kept here, with the most recently used one last.
+  std::deque<std::shared_ptr<UcxConnection>> connections_;
   std::vector<std::unique_ptr<StagingBuffer>> passages_;
   std::vector<StagingBuffer*> idle_;
-  size_t num_workers_ = 0;  // that lines have of their own
+  size_t num_workers_ = 0;  // This many connections have a private worker.
   std::thread thread_;
 };
 

@@ -113,7 +113,8 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
                              : last.starts_with("tcp/");
     if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
   }
-  std::ranges::sort(devices);  // NICs pair by their place, and UCX 1.13 lists them in no order.
+  // Peers pair their NICs by index, and UCX 1.13 lists them in arbitrary order.
+  std::ranges::sort(devices);
   return devices;
 }
 
@@ -125,7 +126,7 @@ bool is_srd_asked_for() {
 }
 
 std::string lanes_in(const std::string& printed, bool* reading) {
-  // These move only a GPU's memory; blocks stand in the host's.
+  // GPU-only lanes are skipped, because blocks are stored in host memory.
   constexpr std::array kGpuLanes{"cuda_", "gdr_copy", "rocm_", "ze_"};
   std::string readers, all;
   for (size_t at = printed.find("lane["); at != std::string::npos; at = printed.find("lane[", at)) {

@@ -1,4 +1,5 @@
-// What we use of UCX's published interface, in our own words. It is opened at run time.
+// This header declares the parts of UCX's public API that kvstore uses, under our own names. The
+// library is loaded at run time, so the structs must match UCX's binary layout.
 #pragma once
 
 #include <cstddef>
@@ -11,10 +12,10 @@
 
 namespace kvstore {
 
-// In each of these a mask names the fields that are set; the library reads no others.
+// In each struct below, `mask` says which fields are set. UCX ignores the other fields.
 struct MessageOrigin {
   uint64_t mask;
-  void* endpoint;  // by which it is answered
+  void* endpoint;  // A reply to the message is sent to this endpoint.
 };
 
 struct ContextOptions {
@@ -25,7 +26,7 @@ struct ContextReport {
   uint64_t mask;
   size_t request_bytes;
   int thread_mode;
-  uint64_t memory_kinds;  // a bit for each
+  uint64_t memory_kinds;  // One bit is set for each supported memory type.
   char name[32];
 };
 struct WorkerOptions {
@@ -63,14 +64,16 @@ struct HandlerOptions {
   void* of;
 };
 
-// Fields of a request's options, and flags of its kinds.
+// These bits of RequestOptions::mask say which fields are set.
 inline constexpr uint32_t kCallbackField = 2, kOfField = 4, kFlagsField = 16;
-inline constexpr uint32_t kCloseAtOnce = 1;             // of an endpoint
-inline constexpr uint32_t kWithOrigin = 1, kEager = 2;  // of a message
-// Of what a message's handler is told.
+inline constexpr uint32_t kCloseAtOnce = 1;  // This flag closes an endpoint without flushing it.
+// These send flags give the receiver a reply endpoint, and force UCX's eager protocol.
+inline constexpr uint32_t kWithOrigin = 1, kEager = 2;
+// These bits of MessageOrigin::mask say that the reply endpoint is set, and that the data has not
+// arrived yet (UCX's rendezvous protocol).
 inline constexpr uint64_t kOriginThere = 1, kStillToCome = 1 << 17;
 
-inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // statuses; failures are negative
+inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // UCX's error statuses are negative.
 
 struct UcxLibrary {
   void (*version)(unsigned* major, unsigned* minor, unsigned* release);
@@ -108,18 +111,18 @@ struct UcxLibrary {
   int8_t (*request_status)(void* request);
   void (*free_request)(void* request);
 
-  // Opens the UCX that the process has loaded, or else the system's, or else the one at `beside`.
-  // If that one has a name of its own, as in NIXL's wheel, it comes before the system's, because its
-  // owner would load it as a second copy. Returns null, with why. The library stays open.
+  // Loads UCX permanently, or returns null and sets `*error`. The order of preference is a copy
+  // that is already loaded, the system's, and the one at `beside`. A renamed copy at `beside`, as
+  // in NIXL's wheel, precedes the system's, because NIXL would load it anyway.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
-// Returns the paths of this process's copies of UCX, the last loaded at the end. Each copy patches
-// munmap for its registration cache, so that only the last one hears of memory that is gone.
+// Returns the paths of the UCX libraries in this process, in load order. Each copy hooks munmap for
+// its registration cache, so only the last one is notified of unmapped memory.
 std::vector<std::string> loaded_ucx_copies();
 
-// The library answers with a request, with null where it is done already, or with an error in place
-// of an address.
+// A non-blocking UCX call returns a request, null if it has already completed, or a small negative
+// error code cast to a pointer.
 inline bool is_failure(const void* request) {
   const auto number = reinterpret_cast<intptr_t>(request);
   return number < 0 && number >= -100;
@@ -128,22 +131,24 @@ inline bool is_under_way(const void* request) { return request != nullptr && !is
 
 std::string printed_by(const std::function<void(FILE*)>& print);
 
-// Returns a context's RDMA NICs, or without `rdma` its TCP devices. `printed` is what UCX says of
-// the context, in lines like "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
+// Returns a context's RDMA NICs, or its TCP devices if `rdma` is false. `printed` is UCX's
+// description of the context, with lines like
+// "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
 std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 
 // Returns whether UCX_TLS names EFA's transport `srd`; only then does an EFA count as an RDMA NIC.
 // After a failure UCX reports srd's reads as cancelled while the NIC may still write their targets.
 bool is_srd_asked_for();
 
-// Names a connection's lanes that read the other side's memory by themselves. If there is none,
-// names all its lanes, and `*reading` is false. `printed` is what UCX says of the connection, in
-// lines like "lane[0]:  1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
+// Names a connection's UCX lanes that support one-sided reads. If there are none, names all lanes
+// and sets `*reading` to false. `printed` is UCX's description of the endpoint, with lines like
+// "lane[0]:  1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
 std::string lanes_in(const std::string& printed, bool* reading);
 
-// What the environment tells the library of its ways: "UCX_TLS=tcp", by variables with this ending.
+// Returns the UCX environment variables whose names end in `ending`, in the form "UCX_TLS=tcp".
 std::string ucx_settings(const std::string& ending = "");
-// Where these differ, the library may end a process by another's first message.
+// Both peers must agree on the UCX variables with this suffix. Otherwise UCX may abort a process
+// when the other's first message arrives.
 inline constexpr const char* kUcxMustAgree = "_ERROR_HANDLING";
 
 }  // namespace kvstore

@@ -1,4 +1,4 @@
-// A fabric's connections, and the reads over them (ucx.h).
+// This file implements the connections and reads of a Fabric (ucx.h).
 #include <algorithm>
 #include <array>
 #include <cstdlib>
@@ -13,16 +13,20 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kInFlightMax = 256;  // ranges of one question
-// Reads of one connection. UCX cancels them by a request of its own, which needs room in the
-// connection's send queue of 256.
+constexpr size_t kInFlightMax = 256;  // One emulated read request names at most this many ranges.
+// A connection has at most this many reads in flight. To cancel them, UCX posts a request of its
+// own, which needs room in the send queue of 256 entries.
 constexpr size_t kPostedMax = 128;
-constexpr size_t kWorkersMax = 256;  // Beyond so many of the lines' own, idle lines are closed.
-constexpr size_t kKeysMax = 8192;    // of a connection: a pool's pieces, or a client's buffers
-constexpr Nanos kSilent = 5 * kMillisecond;  // Reads are then looked at less often.
-constexpr size_t kAnswersMax = 65536;        // not sent yet
+// Idle connections are closed while there are more private workers than this.
+constexpr size_t kWorkersMax = 256;
+// A connection caches at most this many remote keys, one per piece of a pool or client buffer.
+constexpr size_t kKeysMax = 8192;
+// A read that has made no progress for this long is polled less often.
+constexpr Nanos kSilent = 5 * kMillisecond;
+// Read requests are dropped while more replies than this are waiting to be sent.
+constexpr size_t kAnswersMax = 65536;
 
-bool is_port_down(const std::string& nic) {  // "mlx5_0:1"
+bool is_port_down(const std::string& nic) {  // `nic` has the form "mlx5_0:1".
   constexpr int kDown = 1;
   const size_t colon = nic.find(':');
   int state = 0;
@@ -32,7 +36,8 @@ bool is_port_down(const std::string& nic) {  // "mlx5_0:1"
   return state == kDown;
 }
 
-// The library reads keys and addresses by what they say, which came from elsewhere.
+// Pads a peer's remote key or address with zeros. UCX trusts the lengths encoded in them, so it
+// could read past the end of a truncated one.
 std::string padded_copy(const std::string& packed) {
   constexpr size_t kPadding = 1024;
   return packed + std::string(kPadding, '\0');
@@ -51,7 +56,8 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& addr
     connection->lost |=
         connection->owed > 0 && monotonic_now() - connection->moved >= timing.network.rdma_drain;
     if (!connection->lost) break;
-    if (connection->users == 0) close(*connection);  // Else its last user does.
+    // A lost connection that is still in use is closed later, by its last user.
+    if (connection->users == 0) close(*connection);
     connection = nullptr;
   }
   if (connection == nullptr && !address.empty()) connection = open_line(address);
@@ -63,12 +69,13 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& addr
 
 std::shared_ptr<Fabric::UcxConnection> Fabric::open_line(const std::string& address) {
   if (reader_ != nullptr) {
-    // What an attempt over a downed link leaves behind would stay as long as the worker.
+    // Do not connect over a link that is down: the attempt would leak resources in the shared
+    // worker.
     if (is_port_down(nic_)) return nullptr;
     auto connection = std::make_shared<UcxConnection>(library_, address, reader_);
     if (!open_endpoint(*connection)) return nullptr;
     if (connection->reads) return connection;
-    close(*connection);  // Answers by messages need a worker of the line's own.
+    close(*connection);  // Emulated reads need a private worker, so the connection is reopened.
   }
   auto connection = std::make_shared<UcxConnection>(library_, address);
   std::string error;
@@ -92,7 +99,7 @@ bool Fabric::open_endpoint(UcxConnection& connection) {
   connection.endpoint = endpoint;
   connection.lanes = lanes_in(printed_by([&](FILE* to) { library_.print_endpoint(endpoint, to); }),
                               &connection.reads);
-  // Tests: as if a lane read by itself.
+  // Tests set KVSTORE_UCX_READS to exercise the one-sided code path without an RDMA NIC.
   // NOLINTNEXTLINE(concurrency-mt-unsafe): it is set before the first connection, if at all
   connection.reads |= getenv("KVSTORE_UCX_READS") != nullptr;
   return true;
@@ -106,8 +113,8 @@ void Fabric::give_line(std::shared_ptr<UcxConnection> connection) {
   drain();
 }
 
-// Takes the answers that idle connections still get, and then closes those that are too old or too
-// many. An answer to a closed connection fails, and that ends the other process if it has UCX 1.13.
+// Receives the replies still due on idle connections, and then closes expired or surplus
+// connections. The order matters: with UCX 1.13, replying to a closed connection aborts the peer.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
@@ -136,8 +143,8 @@ bool Fabric::drain() {
   return drained;
 }
 
-// A connection over a NIC takes long to make, so it stays while its peer lives. The library's
-// keepalive runs only in progress, once in 32 steps.
+// Returns whether to keep an idle connection. RDMA connections are slow to set up, so they are kept
+// while the peer is alive. The loop triggers UCX's keepalive, which runs once in 32 progress calls.
 bool Fabric::outlives_idling(UcxConnection& connection) {
   if (!connection.reads || connection.posted > 0) return false;
   for (int step = 0; step < kStepsMax && !connection.lost; ++step)
@@ -146,7 +153,8 @@ bool Fabric::outlives_idling(UcxConnection& connection) {
   return !connection.lost;
 }
 
-// Its reads then end in later progress, each once the NIC has let go of its target.
+// Force-closes the connection's endpoint. Outstanding reads complete in later progress calls, each
+// once the NIC has stopped writing to its target.
 void Fabric::cut(UcxConnection& connection) {
   connection.lost = true;
   if (connection.endpoint == nullptr) return;
@@ -158,12 +166,12 @@ void Fabric::cut(UcxConnection& connection) {
   library_.free_request(request);
 }
 
-// REQUIRES: it has no user.
+// REQUIRES: no read is using the connection.
 void Fabric::close(UcxConnection& connection) {
   if (connection.worker == nullptr) return;
   cut(connection);
-  while (connection.posted > 0)
-    library_.progress(connection.worker);  // A question may still be on its way.
+  // A read request may still be in flight, and its callback refers to the connection.
+  while (connection.posted > 0) library_.progress(connection.worker);
   for (const auto& [packed, key] : connection.keys) library_.free_key(key);
   void* const worker = std::exchange(connection.worker, nullptr);
   if (worker == reader_) return;
@@ -171,7 +179,7 @@ void Fabric::close(UcxConnection& connection) {
   --num_workers_;
 }
 
-// Null: it opens nothing.
+// Returns the unpacked remote key, or null if the key is invalid or the cache is full.
 void* Fabric::key_of(UcxConnection& connection, const std::string& packed) {
   const auto known = connection.keys.find(packed);
   if (known != connection.keys.end()) return known->second;
@@ -202,7 +210,7 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
   bool used_before = false;
   const Io ended = read_once(address, copies, wait, &used_before);
   if (ended != Io::kLost || !used_before) return ended;
-  {  // Idle connections may end unnoticed: once more by a new one.
+  {  // An idle connection may have died unnoticed, so retry once on a new one.
     const auto lock = turn();
     for (const auto& connection : connections_)
       connection->lost |= !connection->reads && connection->address == address;
@@ -222,7 +230,8 @@ Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, c
   return ended;
 }
 
-// Others' reads, and the handlers of signals, get their turn.
+// Releases the mutex briefly so that other reads and signal handlers can run, and checks the
+// deadline.
 Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait) {
   lock.unlock();
   if (idle) std::this_thread::sleep_for(kLookAtReads);
@@ -231,7 +240,10 @@ Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& 
   return ended;
 }
 
-// Nobody writes into the targets afterwards: what a lane does by itself ends with its connection.
+// Performs one-sided reads. The NIC must not write to a target after this function returns:
+//   1. The deadline passes while reads are in flight, so no more are posted.
+//   2. If they take longer than rdma_finish, the endpoint is closed.
+//   3. The function returns only after UCX has completed or failed each read.
 Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                         std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{connection};
@@ -242,7 +254,8 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
     if (moved > 0) moved_at = monotonic_now();
-    // A connection's set-up and a dead peer take seconds, in which many threads may wait here.
+    // Back off, because connecting or detecting a dead peer takes seconds, and many threads may be
+    // polling here.
     if (const Nanos silent = monotonic_now() - moved_at; silent > kSilent) {
       lock.unlock();
       std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(silent / 16, kSilent)));
@@ -259,7 +272,10 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
   return ended == Io::kDone ? Io::kLost : ended;
 }
 
-// Nobody writes into the targets afterwards: late answers find no place.
+// Emulates reads with messages. A late reply must not overwrite a target:
+//   1. ask() sends a numbered request, and records the targets in `asked`.
+//   2. The call times out, clears `asked` and returns.
+//   3. The peer's reply arrives, and take_answer() drops it because it has no target.
 Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                             std::span<const Copy> copies, const Deadline& wait) {
   Io ended = Io::kDone;
@@ -275,7 +291,7 @@ Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& c
   return ended;
 }
 
-// With a lane that reads by itself: the other side's processor knows nothing of it.
+// Posts one-sided reads, which do not involve the peer's CPU.
 size_t Fabric::post(Reading& reading, std::span<const Copy> copies) {
   UcxConnection& connection = reading.connection;
   const RequestOptions options{kCallbackField | kOfField, 0, nullptr, read_done, 0, &reading};
@@ -306,9 +322,9 @@ void Fabric::posted_done(void* request, int8_t status, void* of) {
   connection.library.free_request(request);
 }
 
-// Without: a question, and an answer for each range. The library has such reads too, but a reader
-// that dies during one takes the other side with it. While answers come that earlier calls did not
-// wait for, nothing more is asked: the queue would only grow.
+// Sends one read request, which the peer answers with one message per range. UCX's own emulation is
+// avoided, because it crashes the peer if the reader dies mid-read. Nothing is sent while earlier
+// replies are outstanding, since the queue would only grow.
 size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
   if (copies.empty() || connection.posted + connection.owed > 0) return 0;
   const auto some = copies.first(std::min(copies.size(), kInFlightMax));
@@ -336,7 +352,7 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    uint32_t range;  // kInFlightMax: it is not lent
+    uint32_t range;  // The range's index is kInFlightMax if its memory is not registered.
   };
   Fabric& fabric;
   Header header;
@@ -347,7 +363,7 @@ struct Fabric::Answer {
   }
 };
 
-// On the other side: what is lent, and nothing else.
+// Serves a peer's emulated read request. Only ranges inside registered memory are sent.
 int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* data, size_t bytes,
                       const MessageOrigin* origin) {
   auto& fabric = *static_cast<Fabric*>(of);
@@ -371,7 +387,7 @@ int8_t Fabric::answer(void* of, const void* header, size_t header_bytes, void* d
     void* const request = fabric.library_.send(
         origin->endpoint, kAnswer, &answer->header, sizeof answer->header,
         lent ? reinterpret_cast<const void*>(source) : nullptr, lent ? length : 0, &options);
-    Answer* const left = answer.release();  // sent() frees it
+    Answer* const left = answer.release();  // Answer::sent() frees the object.
     if (!is_under_way(request)) Answer::sent(nullptr, kUcxDone, left);
   }
   return kUcxDone;
@@ -384,13 +400,14 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   connection.moved = monotonic_now();
   Answer::Header about{};
   if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
-  if (about.question != connection.question || connection.asked.empty())
-    return kUcxDone;  // nobody waits
+  // The read that requested this reply has been abandoned.
+  if (about.question != connection.question || connection.asked.empty()) return kUcxDone;
   const bool whole = (origin->mask & kStillToCome) == 0;
   if (whole && about.range < connection.asked.size() &&
       connection.asked[about.range].bytes == bytes) {
     std::memcpy(connection.asked[about.range].target, data, bytes);
-    connection.asked[about.range].bytes = UINT64_MAX;  // once
+    // An impossible length makes a duplicate reply for this range fail the check above.
+    connection.asked[about.range].bytes = UINT64_MAX;
     --connection.awaited;
   } else {
     connection.lost = true;

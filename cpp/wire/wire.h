@@ -1,12 +1,12 @@
-// The wire: the messages between clients, nodes and a master (docs/wire.md). Values and a codec,
-// nothing that reads or writes a socket: decoding is a function of the bytes alone.
+// The wire headers define the messages between clients, nodes and masters (docs/wire.md). Messages
+// are plain values. Nothing here touches a socket, and decoding depends only on its input.
 //
-// A frame is a fixed header, a body of fields, and a payload of raw block bytes, whose length is
-// known before the first of them is read. Numbers are little-endian. Every list and text has a
-// bound; what lies beyond it, is left over or is missing, makes the whole message invalid.
+// A frame is a fixed header, a body of fields, and a payload of raw block bytes, whose length is in
+// the header. Numbers are little-endian. Every list and string has a maximum length. A message that
+// exceeds one, is truncated or has trailing bytes is invalid.
 //
-// A later version only adds: new types, and fields at the end of a body, which a message names in
-// fields2(), fields3() and fields4().
+// A new wire version may only add message types and append fields. A message lists its appended
+// fields in fields2() to fields5().
 #pragma once
 
 #include <array>
@@ -22,10 +22,11 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kMagic = 0x3153'564B;  // "KVS1" as bytes
+inline constexpr uint32_t kMagic = 0x3153'564B;  // The bytes spell "KVS1".
 inline constexpr uint16_t kVersionMin = 1;
 inline constexpr uint16_t kVersionMax = 5;
-inline constexpr uint32_t kHelloBytesMax = 64 << 10;  // a body before both sides are known
+// Message bodies are limited to this size until both sides are authenticated.
+inline constexpr uint32_t kHelloBytesMax = 64 << 10;
 inline constexpr uint32_t kBodyBytesMax = 64 << 20;
 inline constexpr uint32_t kPathsMax = 16, kAddressBytesMax = 1024;
 inline constexpr uint64_t kPayloadBytesMax = kBlockBytesMax;
@@ -39,7 +40,7 @@ enum class Type : uint16_t {
   kChallenge,
   kProof,
   kWelcome,
-  kRefusal,  // in place of any reply; the sender closes the connection
+  kRefusal,  // A Refusal may replace any reply, and its sender then closes the connection.
   kMatch,
   kMatched,
   kExists,
@@ -66,7 +67,7 @@ enum class Type : uint16_t {
   kTicketIs,
   kVerify,
   kVerified,
-  kComplain,  // no reply
+  kComplain,  // Complain has no reply.
   kApply,
   kApplied,
   kClear,
@@ -81,7 +82,7 @@ enum class Type : uint16_t {
   kSettled,
   kLeave,
   kLeft,
-  // Of a master.
+  // The following types are requests to a master, and its replies.
   kLocate,
   kLocated,
   kNodes,
@@ -90,12 +91,12 @@ enum class Type : uint16_t {
   kJoined,
   kReport,
   kReported,
-  // Of a client over UCX.
+  // The following types are used by clients with the UCX transport.
   kReach,
   kReached,
   kFetch,
   kFetched,
-  // Of wire 2.
+  // Wire version 2 added the following types.
   kPull,
   kPulled,
   kDrain,
@@ -104,7 +105,7 @@ enum class Type : uint16_t {
   kReplicating,
   kCall,
   kCalled,
-  // Of wire 3.
+  // Wire version 3 added the following types.
   kSessions,
   kSessionsAre,
   kExplain,
@@ -115,10 +116,10 @@ enum class Type : uint16_t {
   kRecorded,
   kWatch,
   kWatched,
-  kPing,  // no reply
+  kPing,  // Ping has no reply.
   kSever,
   kSevered,
-  // Of wire 4.
+  // Wire version 4 added the following types.
   kDefer,
   kDeferred,
   kChain,
@@ -141,57 +142,65 @@ struct FrameHeader {
   Type type{};
   uint32_t body_bytes = 0;
   uint64_t payload_bytes = 0;
-  uint64_t request = 0;  // a reply carries its request's
-  TraceId trace{};       // of the call that caused it, all zero where nobody asked for one
-  uint16_t version = 1;  // of its connection; it is not sent
+  uint64_t request = 0;  // A reply carries the number of its request.
+  TraceId trace{};       // A reply echoes its request's trace id, which is zero without tracing.
+  uint16_t version = 1;  // The wire version comes from the connection, and is not transmitted.
 };
 inline constexpr size_t kHeaderBytes = 4 + 2 + 2 + 4 + 4 + 8 + 8 + 16;
 
 void encode(const FrameHeader& header, std::span<uint8_t, kHeaderBytes> out);
-// None: no frame of ours, or beyond `body_bytes_max`.
+// Returns nullopt if the header is malformed or announces a body larger than `body_bytes_max`.
 std::optional<FrameHeader> decode_header(std::span<const uint8_t, kHeaderBytes> bytes,
                                          uint32_t body_bytes_max);
 
-// ---- hello: who is there, and may they ---------------------------------------------------------
+// ---- handshake ----------------------------------------------------------------------------------
 
-// client → node. `session` names the one to join (a data connection) or to take over (a control
-// connection of the same process); zero: a new one.
+// Hello starts the handshake, in which both sides prove that they know the token:
+//   1. The client sends Hello with its wire versions and a nonce.
+//   2. The server sends Challenge with the chosen version, a nonce and its proof.
+//   3. The client checks that proof, and sends Proof.
+//   4. The server checks it, and sends Welcome.
 struct Hello {
   static constexpr Type kType = Type::kHello;
   uint16_t version_min = kVersionMin;
   uint16_t version_max = kVersionMax;
-  bool data = false;          // joins `session`; else the control connection
-  bool wants_memory = false;  // over a unix socket: pass the segment
+  bool data = false;  // The connection is a data connection of `session`, not a control connection.
+  bool wants_memory = false;  // The client asks to map the pool, which needs a unix socket.
   Nonce nonce{};
+  // A data connection joins this session, and a control connection from the same process takes it
+  // over. Zero requests a new session.
   Id session;
-  uint64_t epoch = 0;  // of the node it knew; zero: none
-  std::string record;  // the namespace, canonical; its SHA-256 is the namespace's digest
+  uint64_t epoch = 0;  // The client last saw this epoch of the node, or sends zero.
+  // The record is the namespace's canonical description. Its SHA-256 is the namespace's digest.
+  std::string record;
   uint64_t part_bytes = 0;
-  // Only a hello that rules out wire 1 has it. If it is not empty, it names the namespace, and the
-  // record only describes it: so a secret salt need not be sent.
+  // A non-empty digest identifies the namespace instead of the record's hash, so the record can
+  // omit a secret salt. The field is sent only if version_min >= 2.
   std::string digest{};
-  std::string tenant{};  // This too. If it is not empty, the token is that tenant's.
+  // A client that uses a tenant token names the tenant here. This also needs version_min >= 2.
+  std::string tenant{};
   void fields(auto& c) {
     c(version_min)(version_max)(data)(wants_memory)(nonce)(session)(epoch)(record)(part_bytes);
     if (version_min >= 2) c(digest, 32)(tenant);
   }
 };
 
-// node → client: proves the token for the client's nonce.
+// Challenge is the server's reply to Hello, and proves that the server knows the token.
 struct Challenge {
   static constexpr Type kType = Type::kChallenge;
   uint16_t version = kVersionMax;
   Nonce nonce{};
   Digest proof{};
   uint64_t epoch = 0;
-  std::vector<Digest> other_proofs{};  // from wire 2 on: for further tokens that the node accepts
+  // Since wire version 2, the server adds a proof for each other token that it accepts.
+  std::vector<Digest> other_proofs{};
   void fields(auto& c) {
     c(version)(nonce)(proof)(epoch);
     if (version >= 2) c.list(other_proofs, 8);
   }
 };
 
-// client → node: proves it for the node's nonce.
+// Proof is the client's reply to Challenge, and proves that the client knows the token.
 struct Proof {
   static constexpr Type kType = Type::kProof;
   Digest proof{};
@@ -205,27 +214,29 @@ struct Welcome {
   uint32_t namespace_version = 0;
   uint64_t lease_ns = 0;
   uint64_t pool_bytes = 0;
-  uint64_t header_bytes = 0;  // of the memory passed beside this; zero: none was
+  // The shared slot headers have this size. It is zero if no memory was passed with this message.
+  uint64_t header_bytes = 0;
   uint64_t view_bytes_max = 0;
   bool taken_over = false;
-  std::string socket;   // path of the node's unix socket, for clients on its machine; may be empty
-  bool master = false;  // no node: it knows of them
+  // Clients on the node's host can use this unix socket. The path may be empty.
+  std::string socket;
+  bool master = false;  // The server is a master, not a node.
   void fields(auto& c) {
     c(session)(epoch)(namespace_version)(lease_ns)(pool_bytes)(header_bytes);
     c(view_bytes_max)(taken_over)(socket)(master);
   }
-  uint64_t connection = 0;           // by which a Sever names this one
-  std::vector<std::string> paths{};  // the node's addresses, if it has several
+  uint64_t connection = 0;           // A Sever request identifies this connection by this number.
+  std::vector<std::string> paths{};  // A node with several addresses lists them here.
   void fields3(auto& c) { c(connection).list(paths, kPathsMax, 4, kAddressBytesMax); }
 };
 
 enum class Why : uint8_t {
-  kProtocol,   // not understood
-  kVersion,    // no version in common
-  kToken,      // the proof is wrong
-  kNamespace,  // the record is not one, or the node has no names left
-  kSession,    // no such session
-  kTooMany,    // connections, leases, requests: a bound of the session or the node
+  kProtocol,   // The message was malformed or unexpected.
+  kVersion,    // The peers have no wire version in common.
+  kToken,      // The token proof is wrong.
+  kNamespace,  // The namespace record is invalid, or the node has too many namespaces.
+  kSession,    // The session does not exist.
+  kTooMany,    // A limit on connections, leases or requests was reached.
   kStopping,
 };
 
@@ -236,9 +247,9 @@ struct Refusal {
   void fields(auto& c) { c(why, static_cast<uint8_t>(Why::kStopping) + 1)(message); }
 };
 
-// HMAC-SHA256 over both nonces, the role and the rest of the hello, so that neither side's proof
-// can be sent back to it, nor a hello be changed on its way.
+// Returns the HMAC-SHA256 of the sender's role and both handshake messages, keyed by the token. An
+// attacker can therefore neither reflect a proof to its sender nor alter a message in transit.
 Digest prove(const std::string& token, bool node, const Hello& hello, const Challenge& challenge);
-bool equal(const Digest& a, const Digest& b);  // in constant time
+bool equal(const Digest& a, const Digest& b);  // Compares two digests in constant time.
 
 }  // namespace kvstore::wire

@@ -1,6 +1,6 @@
-// How wire messages become bytes and back (wire.h). A message names its fields once, in fields(),
-// for both directions. Decoding is a function of the bytes alone: no allocation beyond what they
-// can fill, and nothing but "not a message" for whatever is not one.
+// This codec serialises wire messages (wire.h). A message lists its fields once, in fields(), for
+// both encoding and decoding. Decoding is safe on untrusted input: allocations are bounded by the
+// input's size, and malformed bytes yield nullopt.
 #pragma once
 
 #include <algorithm>
@@ -41,7 +41,8 @@ class Writer {
   }
 
  private:
-  static constexpr size_t kSlack = 64;  // for the fields behind a list of keys
+  // Spare capacity avoids a second reallocation for the small fields after a long list of keys.
+  static constexpr size_t kSlack = 64;
   std::vector<uint8_t> out_;
   size_t used_ = 0;
 };
@@ -73,7 +74,7 @@ class Reader {
   bool ok_ = true;
 };
 
-// One direction of fields(): Coder<Writer> or Coder<Reader>.
+// A Coder visits a message's fields. Coder<Writer> encodes them, and Coder<Reader> decodes them.
 template <class Side>
 class Coder {
  public:
@@ -97,7 +98,7 @@ class Coder {
     }
     return *this;
   }
-  // An enum of values below `end`.
+  // Encodes or decodes an enum. Decoding fails unless the value is below `end`.
   template <class T>
     requires std::is_enum_v<T>
   Coder& operator()(T& value, std::underlying_type_t<T> end) {
@@ -127,8 +128,8 @@ class Coder {
     message.fields(*this);
     return *this;
   }
-  // Each item takes at least `item_bytes` on the wire, so that a short message cannot ask for a
-  // long list; `item_max` bounds texts and lists that are items.
+  // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an item, which stops a
+  // short message from allocating a long list. `item_max` limits items that are strings or lists.
   template <class Items, class... Max>
   Coder& list(Items& items, uint32_t items_max,
               size_t item_bytes = sizeof(typename Items::value_type), Max... item_max) {
@@ -141,15 +142,16 @@ class Coder {
     }
     return *this;
   }
-  Coder& operator()(Checksums& numbers,
-                    uint32_t most) {  // in one piece: a long prompt has a million
+  // Checksums are copied in bulk, because a long prompt has a million of them.
+  Coder& operator()(Checksums& numbers, uint32_t most) {
     if (count(numbers, sizeof(uint32_t), most))
       raw(numbers.data(), numbers.size() * sizeof(uint32_t));
     return *this;
   }
+  // Keys are copied in bulk, because key lists dominate the most frequent messages.
   template <class Keys>
     requires std::is_same_v<typename Keys::value_type, BlockKey>
-  Coder& list(Keys& keys) {  // in one piece: batches of keys are the hot messages
+  Coder& list(Keys& keys) {
     if (count(keys, kKeyBytes, kBatchBlocksMax)) raw(keys.data(), keys.size() * kKeyBytes);
     return *this;
   }
@@ -175,25 +177,22 @@ class Coder {
   Side& side_;
 };
 
-// The fields that wire 2 appends to a message, if it has any.
+// code_wireN() encodes or decodes the fields that wire version N appends to a message, if any.
 template <class Message, class Side>
 void code_wire2(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields2(coder); }) message.fields2(coder);
 }
 
-// Those that wire 3 appends to these.
 template <class Message, class Side>
 void code_wire3(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields3(coder); }) message.fields3(coder);
 }
 
-// Those that wire 4 appends to these.
 template <class Message, class Side>
 void code_wire4(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields4(coder); }) message.fields4(coder);
 }
 
-// Those that wire 5 appends to these.
 template <class Message, class Side>
 void code_wire5(Message& message, Coder<Side>& coder) {
   if constexpr (requires { message.fields5(coder); }) message.fields5(coder);
@@ -203,7 +202,8 @@ template <class Message>
 std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   Writer writer;
   Coder<Writer> coder(writer);
-  auto& fields = const_cast<Message&>(message);  // a writing coder changes nothing
+  // The cast is safe, because encoding does not modify the message.
+  auto& fields = const_cast<Message&>(message);
   fields.fields(coder);
   if (version >= 2) code_wire2(fields, coder);
   if (version >= 3) code_wire3(fields, coder);
@@ -212,7 +212,7 @@ std::vector<uint8_t> encode(const Message& message, uint16_t version = 1) {
   return writer.take();
 }
 
-// Returns only what wire 2 appends.
+// encode_wireN() encodes only the fields that wire version N appends to a message.
 template <class Message>
 std::vector<uint8_t> encode_wire2(const Message& message) {
   Writer writer;
@@ -221,7 +221,6 @@ std::vector<uint8_t> encode_wire2(const Message& message) {
   return writer.take();
 }
 
-// Returns only what wire 3 appends.
 template <class Message>
 std::vector<uint8_t> encode_wire3(const Message& message) {
   Writer writer;
@@ -230,7 +229,6 @@ std::vector<uint8_t> encode_wire3(const Message& message) {
   return writer.take();
 }
 
-// Returns only what wire 4 appends.
 template <class Message>
 std::vector<uint8_t> encode_wire4(const Message& message) {
   Writer writer;
@@ -239,7 +237,6 @@ std::vector<uint8_t> encode_wire4(const Message& message) {
   return writer.take();
 }
 
-// Returns only what wire 5 appends.
 template <class Message>
 std::vector<uint8_t> encode_wire5(const Message& message) {
   Writer writer;
@@ -248,7 +245,7 @@ std::vector<uint8_t> encode_wire5(const Message& message) {
   return writer.take();
 }
 
-// None unless all of the bytes are one valid message of this wire version.
+// Returns nullopt unless `bytes` is exactly one valid message of this wire version.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
   Message message;

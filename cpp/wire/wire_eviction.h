@@ -1,5 +1,6 @@
-// Wires 3 and 4: the adaptive policy in a cluster (docs/wire.md). The leading master sees whole prompts in
-// the matches, and tells each node which of its blocks to evict.
+// These structs carry the adaptive eviction policy across a cluster (docs/wire.md, versions 3 and
+// 4). The leading master sees whole prompts in prefix matches, and sends eviction hints to each
+// node.
 #pragma once
 
 #include <cstdint>
@@ -10,35 +11,41 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kHintsMax = 1 << 18;       // in one reply
-inline constexpr uint32_t kPromptKeysMax = 1 << 17;  // of the prompts in one message
+inline constexpr uint32_t kHintsMax = 1 << 18;  // One reply carries at most this many hints.
+// The prompts in one message have at most this many keys in total.
+inline constexpr uint32_t kPromptKeysMax = 1 << 17;
 inline constexpr uint32_t kPromptTenantBytesMax = 256;
 
-// The keys of one match, from the first block of its chain on.
+// A Prompt holds the keys of one prefix match, starting at the prompt's first block.
 struct Prompt {
   std::vector<BlockKey> keys;
-  bool whole = false;  // Its last block was held at the match.
+  bool whole = false;  // The prompt's last block was already cached when it was matched.
   void fields(auto& c) { c.list(keys)(whole); }
-  uint32_t skip = 0;        // The caller has so many, and asks for the rest.
-  bool extends = false;     // It is a put, and its first key is the block before the new ones.
-  bool needs_tail = false;  // It has windows or states, and a part of it gives no hit.
+  uint32_t skip = 0;  // The caller already has this many leading blocks, and asks for the rest.
+  // The keys come from a put that extends a prompt, and the first key is the new blocks' parent.
+  bool extends = false;
+  // The model has sliding windows or recurrent states, so a hit needs the prompt's last blocks.
+  bool needs_tail = false;
   std::string tenant{};
   void fields4(auto& c) { c(skip)(extends)(needs_tail)(tenant, kPromptTenantBytesMax); }
 };
 
 struct EvictionHint {
   BlockKey key;
-  bool retain = false;  // It stays until another verdict. Otherwise it is among the next victims.
+  // If `retain` is true, the node keeps the block until another hint. If false, it evicts the block
+  // first.
+  bool retain = false;
   void fields(auto& c) { c(key)(retain); }
 };
 
 struct EvictionPlan {
-  std::vector<EvictionHint> hints;  // in the order in which they were made
-  bool is_active = false;           // Otherwise the node evicts by LRU, and the next two are zero.
-  Nanos horizon = 0;                // the age at which LRU would evict
-  Nanos oldest = 0;                 // The master knows of no older block.
+  std::vector<EvictionHint> hints;  // Hints are listed oldest first.
+  // While the plan is inactive, the node evicts by LRU, and `horizon` and `oldest` are zero.
+  bool is_active = false;
+  Nanos horizon = 0;  // LRU would evict blocks at this age.
+  Nanos oldest = 0;   // This is the age of the oldest block that the master knows.
   void fields(auto& c) { c.list(hints, kHintsMax, 33)(is_active)(horizon)(oldest); }
-  int64_t gain_ppm = 0;  // the plan's hit ratio less LRU's; it is in wire 4
+  int64_t gain_ppm = 0;  // The gain is the plan's hit ratio minus LRU's (since wire version 4).
 };
 
 }  // namespace kvstore::wire

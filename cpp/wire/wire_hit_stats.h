@@ -1,4 +1,4 @@
-// Wires 3 to 5: what matches ask for, and why they miss (docs/wire.md).
+// These messages carry hit statistics and the causes of misses (docs/wire.md, versions 3 to 5).
 #pragma once
 
 #include <algorithm>
@@ -11,45 +11,56 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
-// The counts of all namespaces that have ended have this in place of a digest.
+// This placeholder digest labels the summed counts of all namespaces that no longer exist.
 inline constexpr const char* kEndedSpaces = "ended";
-inline constexpr uint32_t kSamplesMax = 1 << 17;        // keys or matches that wait at one master
-inline constexpr uint32_t kRecordedNamesMax = 1 << 20;  // between two polls
+// A master buffers at most this many sampled keys or matches.
+inline constexpr uint32_t kSamplesMax = 1 << 17;
+// A recording buffers at most this many block ids between two polls.
+inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
-inline constexpr uint32_t kComplaintsMax = 4096;  // nodes in one list
+// A list in Complaints names at most this many nodes.
+inline constexpr uint32_t kComplaintsMax = 4096;
 
-// A master is sent only the keys from the first missing one on.
+// Explain asks why a cached prefix ends where it does. A request to a master omits the keys before
+// the first missing one.
 struct Explain {
   static constexpr Type kType = Type::kExplain;
   std::vector<BlockKey> keys;
   uint16_t ranks = 1;
-  bool denied = false;  // The node that the master names for the first key does not have it.
+  // The master's index lists a node for the first key, but that node does not have the block.
+  bool denied = false;
   void fields(auto& c) { c.list(keys)(ranks)(denied); }
 };
 struct Explained {
   static constexpr Type kType = Type::kExplained;
-  uint32_t blocks = 0, on_disk = 0;  // that are held
-  Cause cause = Cause::kNotStored;   // of the next one
-  uint32_t departed = 0;             // how many of the missing blocks the store has known
-  int64_t ago = -1;                  // of the cause, unless that is not known
-  int64_t remembers = 0;             // how far back it would have known a cause
-  bool node_away = false;            // Only a tenant's token gets this in place of kNodeAway.
+  // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
+  uint32_t blocks = 0, on_disk = 0;
+  Cause cause = Cause::kNotStored;  // The cause explains the first missing block.
+  uint32_t departed = 0;  // The store has seen about this many of the missing blocks before.
+  int64_t ago = -1;       // The cause occurred this many nanoseconds ago, or -1 if that is unknown.
+  int64_t remembers = 0;  // The store's eviction records reach back this many nanoseconds.
+  // Some node is away. A client with a tenant token gets this flag instead of Cause::kNodeAway.
+  bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
   }
 };
 
-using UnreadBlocks = std::array<uint64_t, kNumUnread>;  // by their cause
+// UnreadBlocks counts, by cause, the blocks that a match found but the client could not read.
+using UnreadBlocks = std::array<uint64_t, kNumUnread>;
 
-// A lookup that stands for a match. Unless it is a `chain`, each key is a match of its own.
+// Looked describes a lookup that counts as a prefix match in the hit statistics. If `chain` is
+// false, each key counts as a separate match.
 struct Looked {
   std::vector<BlockKey> keys;
-  uint32_t hits = 0;  // the leading keys, which were found
+  uint32_t hits = 0;  // The first `hits` keys were found.
   bool chain = true;
-  bool cut_off = false;  // The client cannot reach some nodes, and took their blocks for missing.
+  // The client could not reach some nodes, and treated their blocks as missing.
+  bool cut_off = false;
   void fields(auto& c) { c.list(keys)(hits)(chain)(cut_off); }
 };
-// Where engines have got the KV of their prompts' tokens.
+// PromptTokens counts prompt tokens by the source of their KV: the engine's own cache, the store,
+// or computation.
 struct PromptTokens {
   uint64_t engine = 0, loaded = 0, computed = 0;
   void fields(auto& c) { c(engine)(loaded)(computed); }
@@ -60,10 +71,10 @@ struct PromptTokens {
   }
   bool operator==(const PromptTokens&) const = default;
 };
-// What clients have against nodes, which are named by their epochs.
+// Complaints lists the nodes that clients have had trouble with, identified by their epochs.
 struct Complaints {
   std::vector<uint64_t> unreachable;
-  std::vector<uint64_t> blocking;  // Removals have failed at these.
+  std::vector<uint64_t> blocking;  // Removals have failed at these nodes.
   uint64_t failed_removals = 0;
   void fields(auto& c) {
     c.list(unreachable, kComplaintsMax).list(blocking, kComplaintsMax)(failed_removals);
@@ -80,13 +91,15 @@ struct Complaints {
   }
   bool operator==(const Complaints&) const = default;
 };
-// What only a client knows of its hits and misses, since its last Tally.
+// ClientCounters reports the hits and misses that only the client can see, since its previous
+// report.
 struct ClientCounters {
   static constexpr Type kType = Type::kClientCounters;
   std::vector<Looked> lookups;
-  UnreadBlocks unread{};  // of the hits of these lookups, and of earlier matches
+  UnreadBlocks unread{};  // The failed reads may belong to `lookups` or to earlier matches.
   uint32_t block_tokens = 0;
-  std::vector<Prompt> prompts{};  // for the adaptive policy, of a client that makes no matches
+  // A client that makes no prefix matches reports its prompts here, for the adaptive policy.
+  std::vector<Prompt> prompts{};
   void fields(auto& c) {
     c.list(lookups, kCountedKeysMax, 10);
     for (uint64_t& count : unread) c(count);
@@ -109,27 +122,28 @@ struct ClientCounters {
 };
 using CountersAdded = Bare<Type::kCountersAdded>;
 
-// One namespace's counts during the last `period`.
+// RecentHitStats holds one namespace's counts for the last `period` nanoseconds.
 struct RecentHitStats {
   int64_t period = 0;
   PromptTokens prompt_tokens;
-  uint64_t matched = 0, found = 0;  // These are blocks. An unread one does not count as found.
+  // Both counts are in blocks. A block that the client failed to read does not count as found.
+  uint64_t matched = 0, found = 0;
   void fields(auto& c) { c(period)(prompt_tokens)(matched)(found); }
 };
 
-// The blocks that one namespace's matches have found and missed.
+// SpaceHitStats counts the blocks that one namespace's prefix matches have found and missed.
 struct SpaceHitStats {
   std::string digest;
   Label label;
   std::string record;
-  uint32_t block_tokens = 0;  // of a matched key; zero if no client has told
+  uint32_t block_tokens = 0;  // The number of tokens per key is zero until a client reports it.
   uint64_t dram_hits = 0, ssd_hits = 0;
   std::array<uint64_t, kNumCauses> missed{};
   void fields(auto& c) {
     c(digest, 32)(label)(record)(block_tokens)(dram_hits)(ssd_hits);
     for (uint64_t& count : missed) c(count);
   }
-  UnreadBlocks unread{};  // of the hits
+  UnreadBlocks unread{};  // These blocks counted as hits, but clients failed to read them.
   void fields4(auto& c) {
     for (uint64_t& count : unread) c(count);
   }
@@ -138,38 +152,39 @@ struct SpaceHitStats {
   void fields5(auto& c) { c(prompt_tokens)(recent); }
 };
 
-// The hit ratio that a store of another size would have had.
+// A CurvePoint estimates the hit ratio that the store would have had with a capacity of `bytes`.
 struct CurvePoint {
   uint64_t bytes = 0;
   uint32_t hits_ppm = 0;
-  bool filled = false;  // Otherwise the ratio may still rise.
+  bool filled = false;  // Until the simulated cache has filled up, its hit ratio may still rise.
   void fields(auto& c) { c(bytes)(hits_ppm)(filled); }
 };
 struct LiveCurve {
-  uint64_t dram_bytes = 0, ssd_bytes = 0;  // today's size
+  uint64_t dram_bytes = 0, ssd_bytes = 0;  // These are the store's current capacities.
   std::string policy;
-  std::vector<CurvePoint> points;  // There are none until matched blocks were stored.
-  uint64_t held_blocks = 0;        // how many matched blocks today's size holds
-  uint64_t blocks = 0;             // that were asked for during `window`
+  std::vector<CurvePoint> points;  // The curve is empty until matched blocks have been stored.
+  uint64_t held_blocks = 0;        // The current capacity holds this many matched blocks.
+  uint64_t blocks = 0;             // This many blocks were requested during `window`.
   int64_t window = 0;
   uint8_t shift = 0;           // The sample has one in 2^shift keys.
-  uint32_t real_hits_ppm = 0;  // during `window`
+  uint32_t real_hits_ppm = 0;  // The store's actual hit ratio is measured over `window`.
   void fields(auto& c) {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
   }
-  std::string active_policy{};  // `policy`, or "lru" while the adaptive one gains nothing
-  int64_t gain_ppm = 0;         // of the adaptive policy over LRU
+  // The active policy equals `policy`, but is "lru" while the adaptive policy gains nothing.
+  std::string active_policy{};
+  int64_t gain_ppm = 0;  // The gain is the adaptive policy's hit ratio minus LRU's.
   void fields4(auto& c) { c(active_policy, 64)(gain_ppm); }
-  int64_t idle = 0;  // So much of `window` has passed in pauses of the traffic.
+  int64_t idle = 0;  // There was no traffic for this many nanoseconds of `window`.
 };
 using AskHitStats = Bare<Type::kHitStats>;
 struct HitStatsReply {
   static constexpr Type kType = Type::kHitStatsReply;
   std::vector<SpaceHitStats> spaces;
-  LiveCurve curve;  // It is empty for a tenant's token.
+  LiveCurve curve;  // A client with a tenant token gets an empty curve.
   void fields(auto& c) { c.list(spaces, kHitStatsSpacesMax, 124)(curve); }
-  int64_t period = 0;  // since the oldest of the counts began
+  int64_t period = 0;  // The oldest of the counters started this many nanoseconds ago.
   void fields4(auto& c) {
     c(period);
     curve.fields4(c);
@@ -181,24 +196,26 @@ struct HitStatsReply {
   }
 };
 
-// The sampled keys of one match, as masters pass them to each other.
+// SampledMatch holds the sampled keys of one prefix match. Masters exchange these to estimate the
+// hit ratio at other capacities.
 struct SampledMatch {
-  int64_t time = 0;  // It is relative to the sending, and so not positive.
+  int64_t time = 0;  // The time is relative to when the message is sent, so it is never positive.
   uint64_t seed = 0;
-  uint64_t blocks = 0, missed = 0;  // of all matches since the sampled one before
+  uint64_t blocks = 0, missed = 0;  // These counts cover all matches since the previous sample.
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
-  uint8_t shift = 0;  // the least that the sender wants
+  uint8_t shift = 0;  // The sender wants to sample at most one in 2^shift keys.
   std::vector<SampledMatch> matches;
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };
 
-// The first of a session begins a recording, and each returns the matches since the last.
+// A session's first Record request starts recording prefix matches. Each later one returns the
+// matches since the previous request.
 using Record = Bare<Type::kRecord>;
 struct RecordedMatch {
-  int64_t time = 0;  // It is relative to the sending, and so not positive.
+  int64_t time = 0;  // The time is relative to when the message is sent, so it is never positive.
   std::string digest;
   std::vector<uint64_t> names;
   void fields(auto& c) { c(time)(digest, 32).list(names, kBatchBlocksMax); }
@@ -206,7 +223,7 @@ struct RecordedMatch {
 struct Recorded {
   static constexpr Type kType = Type::kRecorded;
   std::vector<RecordedMatch> matches;
-  uint64_t lost = 0;  // matches that found the buffer full
+  uint64_t lost = 0;  // This many matches were dropped because the buffer was full.
   void fields(auto& c) { c.list(matches, kRecordedNamesMax, 16)(lost); }
 };
 

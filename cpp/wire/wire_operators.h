@@ -1,5 +1,5 @@
-// Wire 3: what operators see and do (docs/wire.md). It has revocations, the list of a server's
-// sessions, and the match counts that nodes carry from master to master.
+// These structs of wire version 3 serve operators (docs/wire.md): token revocations, the list of a
+// server's sessions, and the hit statistics that nodes relay between masters.
 #pragma once
 
 #include <cstdint>
@@ -11,42 +11,44 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kSessionsMax = 1 << 16;     // in one list
-inline constexpr uint32_t kMatchCountsMax = 1 << 16;  // of one master
+inline constexpr uint32_t kSessionsMax = 1 << 16;  // One reply lists at most this many sessions.
+// A master shares the match counts of at most this many namespaces.
+inline constexpr uint32_t kMatchCountsMax = 1 << 16;
 inline constexpr uint32_t kRelayedMastersMax = 8;
 inline constexpr uint32_t kSlowNodesMax = 1 << 16;
 inline constexpr uint32_t kNameBytesShown = 256;
 
-// Only the tenant's token of this generation is valid.
+// A Revocation invalidates all of a tenant's tokens before this generation.
 struct Revocation {
   std::string tenant;
   uint32_t generation = 0;
   void fields(auto& c) { c(tenant)(generation); }
 };
 
-// The blocks of one namespace that matches have asked for, and found.
+// MatchCount counts the blocks that prefix matches have requested and found in one namespace.
 struct MatchCount {
   std::string digest;
   uint64_t requested = 0, hits = 0;
   void fields(auto& c) { c(digest, 32)(requested)(hits); }
 };
-// What one master has counted since its start.
+// MasterMatches holds the hit statistics that one master has collected since it started.
 struct MasterMatches {
-  uint64_t master = 0;  // It is random for each start. Zero means that there are no counts here.
+  // A master picks this id at random when it starts. Zero means that the struct carries no counts.
+  uint64_t master = 0;
   std::vector<MatchCount> counts;
-  std::vector<uint64_t> slow{};  // the epochs of the nodes that its clients find slow
+  std::vector<uint64_t> slow{};  // The master's clients found the nodes with these epochs slow.
   std::vector<SpaceHitStats> hit_stats{};
-  Samples samples{};  // since the last of these messages
+  Samples samples{};  // Only samples taken since the previous message are included.
   void fields(auto& c) {
     c(master).list(counts, kMatchCountsMax, 20).list(slow, kSlowNodesMax, 8);
     c.list(hit_stats, kHitStatsSpacesMax, 124)(samples);
   }
-  int64_t period = 0;  // since its start
+  int64_t period = 0;  // The master started this many nanoseconds ago.
   void fields4(auto& c) {
     c(period);
     for (SpaceHitStats& space : hit_stats) space.fields4(c);
   }
-  Complaints complaints{};  // that its clients have lately made
+  Complaints complaints{};  // The master's clients have recently had trouble with these nodes.
   void fields5(auto& c) {
     c(complaints);
     for (SpaceHitStats& space : hit_stats) space.fields5(c);
@@ -54,15 +56,15 @@ struct MasterMatches {
 };
 
 struct ListedSession {
-  std::string name;  // as in the log
+  std::string name;  // The server's log uses the same session name.
   std::string peer;
-  std::string token_tenant;  // It is empty for the cluster's token.
+  std::string token_tenant;  // The tenant is empty if the session uses the cluster token.
   Label label;
-  bool of_tool = false;  // A tool or a node has opened it, without a namespace.
+  bool of_tool = false;  // A tool or another node opened the session, without a namespace.
   bool maps_memory = false;
-  uint32_t pid = 0;  // It is known only of a process that maps the memory.
+  uint32_t pid = 0;  // The pid is known only if the client maps the pool.
   uint32_t connections = 0;
-  uint16_t version = 0;  // of the wire
+  uint16_t version = 0;  // The session uses this wire version.
   int64_t age = 0;
   void fields(auto& c) {
     c(name)(peer)(token_tenant)(label)(of_tool)(maps_memory)(pid)(connections)(version)(age);
@@ -71,7 +73,7 @@ struct ListedSession {
 using Sessions = Bare<Type::kSessions>;
 struct SessionsAre {
   static constexpr Type kType = Type::kSessionsAre;
-  std::vector<ListedSession> sessions;  // without the one that asks
+  std::vector<ListedSession> sessions;  // The requesting session is not listed.
   bool all = true;
   void fields(auto& c) { c.list(sessions, kSessionsMax, 40)(all); }
 };

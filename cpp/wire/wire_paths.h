@@ -1,4 +1,5 @@
-// Wires 3 and 4: what a client says to a node that has several paths (client/network_paths.h).
+// A client uses these messages to probe a node's network paths and to fail over between them
+// (client/network_paths.h). They belong to wire versions 3 and 4.
 #pragma once
 
 #include "wire/wire.h"
@@ -6,24 +7,28 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-inline constexpr uint8_t kFirstNic = 128;  // Paths from this number on count in Reached.
+// The path number kFirstNic + i refers to the RDMA NIC Reached::nics[i].
+inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
 inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx" : "ucx:" + nic; }
 
-// It has no reply: the kernel's acknowledgement shows that the path works. `path` counts in the
-// welcome's list. It is that of this connection, or with `failed` one that the client cannot use.
+// Ping has no reply, because the TCP acknowledgement already shows that the path works. `path` is
+// an index into Welcome::paths. It names this connection's path, or a broken path if `failed` is
+// set.
 struct Ping {
   static constexpr Type kType = Type::kPing;
   uint8_t path = kNoPath;
   bool failed = false;
-  uint64_t heard = 0;  // the last request on this connection whose reply the client has
-  // Of a NIC, since the last such ping. The node's processor does not see the reads.
+  uint64_t heard = 0;  // The client has received this connection's replies up to this request.
+  // The client reports its traffic on an RDMA NIC since the last Ping, because the node's CPU
+  // cannot see one-sided reads.
   uint64_t sent_bytes = 0, received_bytes = 0;
   void fields(auto& c) { c(path)(failed)(heard)(sent_bytes)(received_bytes); }
 };
 
-// It fills more than two jumbo frames, and comes back, so a wrong MTU shows in either direction.
+// A probe is larger than two jumbo frames and is echoed, so it exposes a wrong MTU in either
+// direction.
 inline constexpr uint32_t kProbeBytes = 20 << 10;
 struct Probe {
   static constexpr Type kType = Type::kProbe;
@@ -36,19 +41,25 @@ struct Probed {
   void fields(auto& c) { c(padding, kProbeBytes); }
 };
 
-// Ends another connection of the session, so that what is still on its way there has no effect.
-// If that is the control connection, this one takes its place.
+// Sever closes another connection of the session, so that delayed requests on it have no effect:
+//   1. A client sends Commit on connection A, whose path fails.
+//   2. The client sends Sever for A on connection B.
+//   3. The node closes A, and replies whether it served the Commit.
+// If A was the control connection, B replaces it.
 struct Sever {
   static constexpr Type kType = Type::kSever;
   uint64_t connection = 0;
-  uint64_t heard = 0;  // there, as in Ping
+  uint64_t heard = 0;  // The client received the severed connection's replies up to this request.
   void fields(auto& c) { c(connection)(heard); }
 };
-// It is sent once that connection has ended.
+// Severed is the reply to Sever, and is sent only after the other connection has been closed.
 struct Severed {
   static constexpr Type kType = Type::kSevered;
-  uint64_t served = UINT64_MAX;  // its last request that came whole; the default says "perhaps all"
-  // The reply to that request, if it is made and the request must not be repeated. Else zero.
+  // `served` is the last request that arrived complete on the closed connection, or UINT64_MAX if
+  // that is unknown.
+  uint64_t served = UINT64_MAX;
+  // If the request `served` was answered and is unsafe to repeat, its reply is included here.
+  // Otherwise reply_type is zero.
   uint16_t reply_type = 0;
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }

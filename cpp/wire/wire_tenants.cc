@@ -8,7 +8,7 @@ namespace kvstore::wire {
 namespace {
 
 constexpr std::string_view kTokenPrefix = "kvstore-tenant:";
-// Of a namespace record (docs/block-format.md).
+// These constants describe the layout of a namespace record (docs/block-format.md).
 constexpr std::string_view kRecordTag = "kvstore.namespace\x01";
 constexpr uint8_t kModelField = 1, kWeightsField = 2, kTenantField = 10;
 constexpr size_t kModelBytesShown = 256;
@@ -18,7 +18,8 @@ std::string hashed(const std::string& text) {
   return {digest.begin(), digest.end()};
 }
 
-// Returns a record's first fields by their numbers. All are empty if it is malformed.
+// Returns a namespace record's fields up to the tenant, indexed by field number. All are empty if
+// the record is malformed.
 std::array<std::string_view, kTenantField + 1> fields_in(std::string_view record) {
   if (!record.starts_with(kRecordTag)) return {};
   record.remove_prefix(kRecordTag.size());
@@ -41,7 +42,8 @@ std::string tenant_token(const std::string& cluster_token, const std::string& te
                          uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  // Only the first generation's text ends with a colon, so no two tokens have the same text.
+  // Only generation 0 signs text that ends in a colon, so no two pairs of tenant and generation
+  // sign the same text.
   const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
   for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};

@@ -1,4 +1,4 @@
-// Wire 2: tenants, their tokens, what they use and what they may use (docs/wire.md).
+// This header defines tenants' tokens, usage and quotas, added in wire version 2 (docs/wire.md).
 #pragma once
 
 #include <cstdint>
@@ -9,16 +9,18 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kTenantsMax = 1 << 16;  // with a quota
+inline constexpr uint32_t kTenantsMax = 1 << 16;  // At most this many tenants can have a quota.
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
-inline constexpr std::string_view kRecordOfTools = "look";  // They put and get nothing.
+// Tools neither put nor get blocks, so they send this placeholder as their namespace record.
+inline constexpr std::string_view kRecordOfTools = "look";
 
-// A tenant's token follows from the cluster's, and from how often it was revoked.
+// Derives a tenant's token from the cluster token. `generation` counts the tenant's revocations.
 std::string tenant_token(const std::string& cluster_token, const std::string& tenant,
                          uint32_t generation = 0);
-std::string tenant_in(const std::string& token);  // It is empty for a cluster's token.
+// Returns the tenant named in a token, or "" for a cluster token.
+std::string tenant_in(const std::string& token);
 
-// Whose a namespace is. Both are empty if that is not known.
+// A Label names a namespace's tenant and model. Both are empty if they are unknown.
 struct Label {
   std::string tenant;
   std::string model;
@@ -26,14 +28,16 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// Returns the digest of the namespace whose facts this record has (kvstore/demand.py), or nothing.
+// An adapter publishes digests of its engine's settings in a "facts" record (kvstore/demand.py).
+// Returns the digest of the namespace that such a record describes, or "" for any other record.
 std::string described_in(std::string_view record);
 
-// The namespace that a hello opens. Nobody can check a digest that stands for a secret salt, so with
-// a tenant's token it is hashed with the tenant's name, and cannot be another tenant's.
+// Returns the digest of the namespace that a Hello opens. A server cannot verify a digest that the
+// client supplies to hide its salt. With a tenant token, that digest is therefore hashed with the
+// tenant's name, so it cannot open another tenant's namespace.
 std::string digest_of(const Hello& hello);
 
-// Payload bytes, of every replica.
+// Use counts payload bytes, summed over all replicas.
 struct Use {
   uint64_t dram = 0;
   uint64_t ssd = 0;
@@ -42,28 +46,30 @@ struct Use {
   void fields(auto& c) { c(dram)(ssd)(pinned); }
 };
 
-// node → master
+// A node reports each namespace's usage to the master in a NamespaceUse.
 struct NamespaceUse {
   std::string digest;
   Label label;
   Use use;
-  uint64_t blocks = 0;                             // in DRAM
-  uint64_t read_bytes = 0, put_bytes = 0;          // by clients, since the node's start
-  uint64_t dram_evictions = 0, ssd_evictions = 0;  // These too; a Report of wire 3 has them.
+  uint64_t blocks = 0;  // Only blocks in DRAM are counted.
+  // Clients have read and put this many bytes since the node started.
+  uint64_t read_bytes = 0, put_bytes = 0;
+  // Evictions are counted since the node started. Report::fields3() encodes these two fields.
+  uint64_t dram_evictions = 0, ssd_evictions = 0;
   bool operator==(const NamespaceUse&) const = default;
   bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }
 };
 
-// master → node
+// The master sends each tenant's limits and current usage to the nodes in a Quota.
 struct Quota {
   std::string tenant;
   Use most{kNoQuota, kNoQuota, kNoQuota};
-  Use used{};  // in the cluster
+  Use used{};  // The usage is summed over the whole cluster.
   void fields(auto& c) { c(tenant)(most)(used); }
 };
 
-// A tool's request to the master, and its answer; both are JSON.
+// Call carries a tool's JSON request to the master, and Called carries the JSON reply.
 struct Call {
   static constexpr Type kType = Type::kCall;
   std::string request;
