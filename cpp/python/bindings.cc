@@ -1,5 +1,6 @@
-// Python's face of the core. Converts arguments, drops the interpreter's lock around waits and long
-// copies, turns outcomes into objects and errors into kvstore.errors. No decisions in here.
+// This file defines the module kvstore._core. The bindings convert arguments and results, release
+// the GIL around waits and long copies, and raise the exceptions of kvstore.errors. All store logic
+// belongs in the core.
 #include "python/bindings.h"
 
 #include <pybind11/stl.h>
@@ -106,7 +107,8 @@ py::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& b
                         py::bytes(bytes, outcome.bytes.size() * sizeof(uint64_t)));
 }
 
-// The core must end its call in order, so what a handler raised waits for check().
+// Runs `wait` without the GIL. An exception from a signal handler is saved until check(), because
+// it must not unwind through the core.
 void Interruptible::run_blocking(const std::function<void()>& wait) {
   try {
     without_gil_if(state_ == nullptr, wait);
@@ -155,7 +157,8 @@ void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes) {
 
 namespace {
 
-// Takes each option that is given out of `given`, and notes the defaults.
+// OptionCoder visits the fields of NodeOptions. It records each default, and pops the caller's
+// value from `given`, so that only unknown options remain there.
 struct OptionCoder {
   template <class T>
   OptionCoder& operator()(const char* name, T& field) {
@@ -176,7 +179,7 @@ struct OptionCoder {
   py::dict given, defaults;
 };
 
-// Returns descriptors of the pool and of its manifest, which the caller closes.
+// Returns file descriptors of the pool and its manifest for a warm restart. The caller closes them.
 std::pair<int, int> write_manifest(Node& node) {
   std::string error;
   const Descriptor manifest = without_gil_if(true, [&] { return node.write_manifest(&error); });
@@ -185,7 +188,8 @@ std::pair<int, int> write_manifest(Node& node) {
   return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
 }
 
-// `claim_pool` returns the descriptors of a kept pool. It is not called if the disks are refused.
+// Opens a node. `claim_pool` returns the file descriptors of a pool preserved for a warm restart.
+// It is called after the disks are opened, so a start that fails there does not consume the pool.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -214,7 +218,7 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     error = std::string("no threads for a pool: ") + failed.what();
   }
   if (node == nullptr) raise_error("NotEnoughMemory", error);
-  // It may end with a Python object; its threads take their time, and may need the interpreter.
+  // The deleter releases the GIL, because the node's threads are slow to stop and may need it.
   Node* const memory = node.get();
   return {memory, [last = std::move(node)](Node*) mutable {
             without_gil_if(PyGILState_Check() != 0, [&] { last.reset(); });
@@ -261,7 +265,7 @@ Store::Store(std::unique_ptr<TransportChoice> choice)
       local_(choice->current().local()),
       quick_(choice->current().quick()),
       choice_(choice.release(), [owner = pid_](TransportChoice* ended) {
-        // It may wait for another process: let other threads of Python run meanwhile.
+        // The destructor may wait for another process, so it runs without the GIL.
         if (getpid() == owner) without_gil_if(PyGILState_Check() != 0, [&] { delete ended; });
       }) {
   try {
@@ -282,24 +286,26 @@ void Store::close() {
   check_fork(pid_);
   if (closed_.exchange(true)) return;
   transfers_->cancel_all();
-  choice_->current().wake();  // calls that wait see that the store is closing
+  choice_->current().wake();  // Wake blocked calls so that they notice the store is closing.
   if (!inside_call()) finish_close();
 }
 
 void Store::finish_close() {
   if (finished_.exchange(true)) return;
-  // Calls under way have deadlines, and transfers were told to end: both let go of their slots by
-  // themselves.
+  // This wait is bounded: running calls have deadlines, background transfers have been cancelled,
+  // and both release their own slots.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      if (Interrupt::look()) return finished_.store(false);  // the last of them closes it
+      // If a signal interrupts the wait, a call that ends later finishes closing the store.
+      if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
     choice_->current().end();
     choice_.reset();
-    node_.reset();  // the memory goes with the last store and the last view
+    node_.reset();  // The pool is freed once the last store and the last view are gone.
   });
-  // Transfers that nobody has collected hold this store. Dropped last: finalizers may run.
+  // Uncollected transfers keep this store alive. They are dropped last, because that may run Python
+  // finalizers.
   if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
 }
 

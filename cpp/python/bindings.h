@@ -1,5 +1,5 @@
-// What the binding files share: the store as Python holds it, and conversions.
-// Threads: the interpreter's lock is held unless said otherwise.
+// This header declares what the binding files share: the native Store behind kvstore.Store, GIL
+// handling, and conversions. Every function requires the GIL unless its comment says otherwise.
 #pragma once
 
 #include <cxxabi.h>
@@ -23,16 +23,16 @@
 
 namespace kvstore {
 
-// A copy below this takes about 50 us: giving up the interpreter's lock would cost more when
-// another thread wants it.
+// Copies below this size keep the GIL. They take up to about 50 us, which is less than reacquiring
+// a contended GIL would cost.
 inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 
-// Waits give signal handlers their turn this often.
+// A blocked call lets Python's signal handlers run at this interval.
 inline constexpr Nanos kSignalPause = 100 * kMillisecond;
 
-// Takes the interpreter's lock back. In a daemon thread the interpreter may have ended meanwhile,
-// and ends such a thread by unwinding its stack: through frames that cannot be unwound, which would
-// end the process. So the thread stays here, as newer Pythons let it.
+// Reacquires the GIL. If the interpreter has shut down, it kills a daemon thread here by unwinding
+// its stack, which would abort the process in a noexcept frame. The thread therefore sleeps forever
+// instead, as it does in newer Python versions.
 inline void take_gil_back(PyThreadState* state) {
   try {
     PyEval_RestoreThread(state);
@@ -41,16 +41,16 @@ inline void take_gil_back(PyThreadState* state) {
   }
 }
 
-// Gives signal handlers their turn while a call waits without the interpreter's lock; what they
-// raise (Ctrl-C) ends the call.
+// Interruptible lets Python's signal handlers run while a call waits without the GIL. An exception
+// from a handler, such as KeyboardInterrupt, ends the call.
 class Interruptible final : public Interrupt {
  public:
-  // Not for destructors, which cannot raise: there `may` is false.
+  // Destructors cannot raise, so they pass `may` = false to disable interrupts.
   explicit Interruptible(bool may = true) : outer_(mine) { mine = may ? this : nullptr; }
   ~Interruptible() { mine = outer_; }
   Interruptible(const Interruptible&) = delete;
   Interruptible& operator=(const Interruptible&) = delete;
-  // Raises what a signal's handler raised while the core blocked in a call that kept the GIL.
+  // Rethrows the exception that a signal handler raised while the core was blocked, if any.
   void check() const {
     if (raised_.load()) throw pybind11::error_already_set();
   }
@@ -68,7 +68,7 @@ class Interruptible final : public Interrupt {
   }
   void run_blocking(const std::function<void()>& wait) override;
   bool ask() override {
-    // Handlers run in the main thread only.
+    // Python runs signal handlers only in the main thread.
     if (state_ == nullptr || monotonic_now() < next_ || gettid() != getpid()) return false;
     PyThreadState* const state = std::exchange(state_, nullptr);
     take_gil_back(state);
@@ -79,7 +79,7 @@ class Interruptible final : public Interrupt {
   }
 
   Interrupt* const outer_;
-  PyThreadState* state_ = nullptr;  // while the lock is given up
+  PyThreadState* state_ = nullptr;  // The thread state is set only while the GIL is released.
   Nanos next_ = 0;
 };
 
@@ -109,8 +109,8 @@ std::invoke_result_t<Work> without_gil_if(bool condition, Work&& work) {
   return *std::move(result);
 }
 
-// In a forked child threads are gone and locks may be held by nobody: what the parent owns is left
-// alone.
+// ForkAware is a deleter that leaks the object in a forked child. The object's threads do not exist
+// there, and its locks may never be released.
 struct ForkAware {
   pid_t owner;
   template <class T>
@@ -119,7 +119,8 @@ struct ForkAware {
   }
 };
 
-// done(until) waits for something without the lock; true once it is there. Ctrl-C ends the wait.
+// Calls done(until) without the GIL until it returns true or the deadline passes, and returns its
+// last result. Signals are checked between the calls, so Ctrl-C ends the wait.
 template <class Done>
 bool wait_in_slices(Nanos deadline, Done&& done) {
   while (true) {
@@ -133,12 +134,13 @@ bool wait_in_slices(Nanos deadline, Done&& done) {
 
 std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatchBlocksMax);
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
-// A match's keys; and what came of it: nothing where the node cannot be asked.
+// Converts the keys of a prefix match, and validates `skip` and `ranks`.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
+// Runs a prefix match, or returns nullopt if the server cannot be reached. The GIL is not needed.
 std::optional<Matched> match_or_not(const TransportChoice& choice,
                                     const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
                                     bool throw_refusal);
-// A get's keys, as many as there are targets.
+// Converts the keys of a get. Raises InvalidArgument unless there is one key per target.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);
 pybind11::bytes to_bytes(const std::vector<Status>& statuses);
 pybind11::tuple to_python(const PutOutcome& outcome);
@@ -146,12 +148,16 @@ pybind11::object to_python(const std::optional<Matched>& matched);
 pybind11::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& blocks);
 pybind11::dict to_python(const wire::NodeState& state);
 pybind11::tuple to_python(const wire::DrainProgress& progress);
-pybind11::object text_of_peer(const std::string& bytes);     // A peer's names need not be UTF-8.
-std::vector<Address> to_addresses(const std::string& text);  // raises InvalidArgument
-void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes);  // the same
+// Decodes a string from a peer, replacing bytes that are not valid UTF-8.
+pybind11::object text_of_peer(const std::string& bytes);
+// Parses a list of addresses. Raises InvalidArgument if it is malformed.
+std::vector<Address> to_addresses(const std::string& text);
+// Raises InvalidArgument for an empty block, and BlockTooLarge for one that cannot fit the pool.
+void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes);
 void check_fork(pid_t owner);
 
-// Memory lent to a call. Raises BufferBusy.
+// Lent marks the caller's memory as in use by one call. The constructor raises BufferBusy if that
+// conflicts with an unfinished transfer.
 struct Lent : Loans::Loan {
   Lent(const TransportChoice& store, const Buffers& buffers, bool writable)
       : Loan(store.loans(), buffers.lent(), writable) {
@@ -162,8 +168,8 @@ struct Lent : Loans::Loan {
   }
 };
 
-// A put's arguments as the core takes them, checked; owns what the request's spans point to, so it
-// must not move.
+// PutArguments validates and owns the arguments of a put. The spans in `request` point into this
+// object, so it must not be moved.
 struct PutArguments {
   PutArguments(Endpoint& store, const pybind11::buffer& key_bytes,
                std::vector<uint64_t> block_lengths, size_t skip, bool chain, uint32_t version,
@@ -180,13 +186,17 @@ struct PutArguments {
 class Store {
  public:
   Store(const std::shared_ptr<Node>& node, const std::string& digest, uint64_t part_bytes);
-  explicit Store(std::unique_ptr<TransportChoice> choice);  // a node elsewhere
+  // Creates a store for a remote node or a cluster.
+  explicit Store(std::unique_ptr<TransportChoice> choice);
   ~Store();
   Store(const Store&) = delete;
   Store& operator=(const Store&) = delete;
 
-  // One call under way: close() waits for it. Raises ForkedStore or StoreClosed. A close() from
-  // within it (a finalizer that the garbage collector runs) takes effect when it returns.
+  // A Call keeps the store open during one call: close() waits for it. The constructor raises
+  // ForkedStore or StoreClosed. A close() on the same thread would deadlock, so it is deferred:
+  //   1. During a call, a Python finalizer calls close().
+  //   2. close() marks the store closed, and returns.
+  //   3. ~Call() finishes closing it.
   class Call {
    public:
     explicit Call(Store& store, bool interruptible = true);
@@ -197,7 +207,8 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Returns work(transport). Every call that may be the first to reach the server is made so.
+    // Returns work(transport). Any call that may be the first to reach the server must use run(),
+    // because the server's first answer can change the transport.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -205,7 +216,7 @@ class Store {
 
    private:
     Store& store_;
-    const Call* const outer_;  // of this thread, any store's
+    const Call* const outer_;  // This is the enclosing Call on this thread, on any store.
     const Interruptible interruptible_;
     static thread_local const Call* innermost_;
     friend class Store;
@@ -227,28 +238,29 @@ class Store {
   bool settle(int64_t timeout_ns);
   pybind11::bytes evicted();
 
-  // Transfers (bindings_async.cc). `owner` is Python's object for it.
+  // The background calls below are defined in bindings_async.cc. `owner` is the Python Transfer
+  // object that represents the call.
   std::shared_ptr<Transfer> put_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, size_t skip,
                                       bool chain, uint32_t version,
                                       const std::vector<std::string>& texts, int64_t timeout_ns,
                                       const pybind11::object& owner, bool idle_timeout,
                                       const std::string& node);
-  using Strided = std::optional<std::array<uint64_t, 3>>;  // first, bytes, stride
+  using Strided = std::optional<std::array<uint64_t, 3>>;  // The values are (first, bytes, stride).
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,
                                       const pybind11::object& owner, const Strided& strided,
                                       bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
-  using GroupAsked =
-      std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;  // wire::Group
+  // GroupAsked holds the fields of a wire::Group, in order.
+  using GroupAsked = std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;
   std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
                                                const std::vector<GroupAsked>& groups, bool counted,
                                                bool gaps, const pybind11::object& owner);
   std::shared_ptr<Transfer> exists_async(const pybind11::buffer& keys,
                                          const pybind11::object& owner);
-  pybind11::list drain();  // owners
+  pybind11::list drain();  // Returns the Python objects of the finished transfers.
   bool wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns);
   void hurry(Transfer& transfer);
   void cancel(Transfer& transfer);
@@ -257,9 +269,10 @@ class Store {
   int await_fd();
   void set_awaiting(bool awaiting);
 
-  std::shared_ptr<Node> node();                     // embedded stores only
-  CallLimits limits_for(int64_t timeout_ns) const;  // zero: wait for nothing
-  // Whether a call that copies this much lets other Python threads run meanwhile.
+  std::shared_ptr<Node> node();  // Raises InvalidArgument unless the store is embedded.
+  // Returns the limits of a call. With a timeout of zero, the call does not wait for free space.
+  CallLimits limits_for(int64_t timeout_ns) const;
+  // Returns whether a call that copies this many bytes should release the GIL.
   bool gives_up_lock(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
   bool gives_up_lock(const Buffers& buffers) const {
     return buffers.device() != nullptr || gives_up_lock(total_bytes(buffers.blocks()));
@@ -267,14 +280,13 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& way() {
-    if (!closed_.load())
-      transport_name_ = choice_->current().name();  // a node that comes late decides it
+    // The name is refreshed, because the transport is only chosen once the node answers.
+    if (!closed_.load()) transport_name_ = choice_->current().name();
     return transport_name_;
   }
 
  private:
-  // What Python has lent to a transfer, and the object that stands for it there: kept until it is
-  // collected.
+  // Held keeps a transfer's buffers and Python object alive until its result is collected.
   struct Held {
     std::shared_ptr<Transfer> transfer;
     std::shared_ptr<Buffers> buffers;
@@ -289,14 +301,15 @@ class Store {
   void finish_close();
 
   const pid_t pid_;
-  std::string transport_name_;  // also after close()
+  std::string transport_name_;  // The name is cached so that it is available after close().
   const bool local_;
   const bool quick_;
-  std::shared_ptr<Node> node_;  // null where it is elsewhere
+  std::shared_ptr<Node> node_;  // The node is null unless the store is embedded.
   std::shared_ptr<TransportChoice> choice_;
-  // Guarded by the interpreter's lock; they outlive the workers that use what is lent.
+  // The GIL guards lent_ and abandoned_. They are declared before transfers_, so that the buffers
+  // outlive the worker threads that use them.
   std::unordered_map<uint64_t, Held> lent_;
-  std::vector<uint64_t> abandoned_;  // nobody will collect these
+  std::vector<uint64_t> abandoned_;  // The caller will never collect the transfers with these ids.
   std::shared_ptr<Transfers> transfers_;
   std::atomic<uint32_t> calls_{0};
   std::atomic<bool> closed_{false};
@@ -305,19 +318,19 @@ class Store {
 
 using NodeClass = pybind11::class_<Node, std::shared_ptr<Node>>;
 using StoreClass = pybind11::class_<Store, std::shared_ptr<Store>>;
-void bind_views(pybind11::module_& m, StoreClass& store);  // leases and grants
-void bind_async(pybind11::module_& m, StoreClass& store);  // transfers
-void bind_paged(pybind11::module_& m);                     // an engine's own pages
-PolicyKind policy_named(const std::string& name);          // raises InvalidArgument
+void bind_views(pybind11::module_& m, StoreClass& store);
+void bind_async(pybind11::module_& m, StoreClass& store);
+void bind_paged(pybind11::module_& m);
+PolicyKind policy_named(const std::string& name);  // Raises InvalidArgument for an unknown name.
 void bind_timing(pybind11::module_& m);
-void bind_policy(pybind11::module_& m);  // policies without a store
+void bind_policy(pybind11::module_& m);
 class Master;
 using MasterClass = pybind11::class_<Master, std::shared_ptr<Master>>;
 void bind_tenants(pybind11::module_& m, MasterClass& master);
 void bind_master(pybind11::module_& m);
 void bind_admin(pybind11::module_& m, StoreClass& store);
-void bind_disk(pybind11::module_& m, NodeClass& node);  // the SSD tier's journal
-void bind_hit_stats(pybind11::module_& m, NodeClass& node, StoreClass& store);  // causes of misses
-void bind_remote(pybind11::module_& m, StoreClass& store);  // a node elsewhere, and serving one
+void bind_disk(pybind11::module_& m, NodeClass& node);
+void bind_hit_stats(pybind11::module_& m, NodeClass& node, StoreClass& store);
+void bind_remote(pybind11::module_& m, StoreClass& store);
 
 }  // namespace kvstore

@@ -1,4 +1,4 @@
-// The tools' client (client/admin.h) and the steps of an upsert (client/upsert.h) as Python sees them.
+// This file binds the admin client (client/admin.h) and the steps of an upsert (client/upsert.h).
 #include <pybind11/stl.h>
 
 #include "client/admin.h"
@@ -11,7 +11,7 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Connects, and returns the client with the answer of one call.
+// Connects to a server, calls `ask` without the GIL, and returns the client and the result.
 template <class Ask>
 auto ask_at(const std::string& servers, const std::string& token, int64_t timeout_ns, Ask&& ask) {
   std::vector<Address> addresses = to_addresses(servers);
@@ -23,7 +23,7 @@ auto ask_at(const std::string& servers, const std::string& token, int64_t timeou
   });
 }
 
-// What a master says of its cluster, or a node of itself.
+// Returns the status of each node, and the cluster's totals. A node describes only itself.
 py::tuple nodes_at(const std::string& servers, const std::string& token, int64_t timeout_ns) {
   const auto [admin, answer] = ask_at(servers, token, timeout_ns, std::mem_fn(&AdminClient::nodes));
   py::list nodes;
@@ -85,7 +85,7 @@ py::tuple dry_run_at(const std::string& node, const std::string& token, const st
                "short"_a = found.under_replicated_blocks));
 }
 
-// Returns the sessions, and whether these are all.
+// Returns a server's sessions, and whether the list is complete.
 py::tuple sessions_at(const std::string& server, const std::string& token, int64_t timeout_ns) {
   const auto answer = ask_at(server, token, timeout_ns, std::mem_fn(&AdminClient::sessions)).second;
   py::list sessions;
@@ -144,8 +144,8 @@ class PythonUpsertIo final : public UpsertIo {
   Nanos now() override { return monotonic_now(); }
 
  private:
-  // No C++ object owns a reference during the call. An interpreter that exits unwinds its daemon
-  // threads without the GIL, and a destructor would then touch Python's objects.
+  // Calls a Python method without any C++ object owning a reference. An exiting interpreter unwinds
+  // its daemon threads without the GIL, so a destructor must not touch Python objects.
   py::object call(const char* method, const auto&... arguments) {
     PyObject* const tuple = py::make_tuple(arguments...).release().ptr();
     PyObject* const result = PyObject_CallMethod(object_.ptr(), method, "N", tuple);
@@ -208,7 +208,7 @@ void bind_upsert(py::module_& m, StoreClass& store) {
 
 }  // namespace
 
-// Returns the stage by name, and the blocks moved, left, and held only there.
+// Returns (stage name, blocks moved, blocks left, blocks that only the draining node holds).
 py::tuple to_python(const wire::DrainProgress& progress) {
   static constexpr const char* kStages[] = {"none",           "running",   "done",
                                             "no destination", "no master", "failed"};

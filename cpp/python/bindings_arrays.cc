@@ -15,11 +15,13 @@ namespace kvstore {
 
 namespace {
 
-constexpr std::string_view kUntyped = "uint8";      // bytes of whatever dtype; fits every spec
-constexpr uint64_t kNumpyItemRefcount = 0x01;       // NPY_ITEM_REFCOUNT: the items are pointers
-constexpr int kNumpyVoid = 20, kNumpyUserDef = 24;  // NPY_VOID; the first type number not built in
+constexpr std::string_view kUntyped = "uint8";  // Raw bytes are accepted for any spec's dtype.
+// NumPy sets NPY_ITEM_REFCOUNT on dtypes whose items are pointers to Python objects.
+constexpr uint64_t kNumpyItemRefcount = 0x01;
+// These NumPy type numbers are NPY_VOID and the first number that is not a built-in type.
+constexpr int kNumpyVoid = 20, kNumpyUserDef = 24;
 
-// From DLPack's published, frozen layout: a "dltensor" capsule points to this.
+// DlTensor mirrors DLPack's stable DLTensor layout, which a "dltensor" capsule points to.
 struct DlTensor {
   void* data;
   int32_t device_type;
@@ -29,11 +31,12 @@ struct DlTensor {
   uint8_t bits;
   uint16_t lanes;
   int64_t* shape;
-  int64_t* strides;  // in items; null: C order
+  int64_t* strides;  // Strides are counted in items. Null means C order.
   uint64_t byte_offset;
 };
-enum : int { kDlCpu = 1, kDlCudaHost = 3 };                            // devices
-enum : int { kDlBool = 6, kDlFloat8E4m3fn = 10, kDlFloat8E5m2 = 12 };  // type codes
+enum : int { kDlCpu = 1, kDlCudaHost = 3 };  // These values are DLPack device types.
+// These values are DLPack dtype codes.
+enum : int { kDlBool = 6, kDlFloat8E4m3fn = 10, kDlFloat8E5m2 = 12 };
 
 std::string type_name(py::handle object) { return Py_TYPE(object.ptr())->tp_name; }
 
@@ -57,7 +60,8 @@ std::string numpy_dtype_name(const py::dtype& dtype) {
   return dtype.byteorder() == foreign ? "byte-swapped " + name : name;
 }
 
-// Of the buffer protocol's format, as module `struct` spells it.
+// Returns the dtype name for a buffer-protocol format string, which uses the `struct` module's
+// syntax.
 std::string format_dtype_name(const char* format, uint64_t item_bytes) {
   if (format == nullptr) return std::string(kUntyped);
   std::string_view code = format;
@@ -101,14 +105,16 @@ std::string dlpack_dtype_name(const DlTensor& tensor) {
   return "DLPack's type " + std::to_string(tensor.code);
 }
 
-// INT64_MIN, which is refused later, where the product is beyond any memory.
+// Converts a number of items to bytes. On overflow it returns INT64_MIN, which check_view()
+// rejects.
 int64_t in_bytes(int64_t items, uint64_t item_bytes) {
   int64_t bytes = 0;
   return __builtin_mul_overflow(items, static_cast<int64_t>(item_bytes), &bytes) ? INT64_MIN
                                                                                  : bytes;
 }
 
-// `strides` in units of `unit_bytes`; null: C order (ctypes gives none though they are asked for).
+// Sets the view's shape and byte strides. `strides` is in units of `unit_bytes`. Null means C
+// order, since ctypes omits strides even when they are requested.
 void set_axes(ArrayView* view, const int64_t* shape, const int64_t* strides, uint64_t unit_bytes) {
   auto c_stride = static_cast<int64_t>(view->item_bytes);
   for (size_t axis = view->dims; axis-- > 0;) {
@@ -118,13 +124,14 @@ void set_axes(ArrayView* view, const int64_t* shape, const int64_t* strides, uin
   }
 }
 
-// Why an object did not describe itself, from the exception it raised. An interrupt goes on.
+// Turns an exception raised while inspecting an array into an error message. Exceptions such as
+// KeyboardInterrupt are rethrown.
 std::string refusal_of(const py::error_already_set& error) {
   if (!error.matches(PyExc_Exception)) throw error;
   return "does not describe its memory: " + std::string(py::str(error.value()));
 }
 
-// The attribute, or null where there is none; any other exception is thrown.
+// Returns the attribute, or a null object on AttributeError. Other exceptions propagate.
 py::object attribute(py::handle object, const char* name) {
   PyObject* value = PyObject_GetAttrString(object.ptr(), name);
   if (value == nullptr && PyErr_ExceptionMatches(PyExc_AttributeError) == 0) {
@@ -143,7 +150,7 @@ bool is_numpy_scalar(py::handle object) {
 
 std::string show(py::handle value) {
   PyObject* const text = PyObject_Repr(value.ptr());
-  if (text == nullptr) {  // integers of thousands of digits have none
+  if (text == nullptr) {  // repr() fails for integers with thousands of digits.
     PyErr_Clear();
     return std::string("a huge ") + Py_TYPE(value.ptr())->tp_name;
   }
@@ -166,7 +173,8 @@ bool Exports::hold_buffer(py::handle object, int flags) {
 }
 
 void Exports::release() {
-  // Taken first: letting go may run Python code that calls `release` again.
+  // The members are emptied first, because dropping an object may run Python code that reenters
+  // release().
   const auto objects = std::exchange(objects_, {});
   auto buffers = std::exchange(buffers_, {});
   for (Py_buffer& buffer : buffers) PyBuffer_Release(&buffer);
@@ -211,7 +219,7 @@ ArrayReader::Reader ArrayReader::reader_of(py::handle object) {
   if (py::isinstance<py::array>(object)) {
     last_reader_ = &ArrayReader::read_numpy;
   } else if (type->tp_mro != nullptr) {
-    // A tensor of any class descends from torch's native one; torch itself is not imported.
+    // Tensors are recognised by the name of their native base class, which avoids importing torch.
     for (const py::handle base : py::reinterpret_borrow<py::tuple>(type->tp_mro)) {
       const char* name = reinterpret_cast<PyTypeObject*>(base.ptr())->tp_name;
       if (std::strncmp(name, "torch._C.", 9) == 0) last_reader_ = &ArrayReader::read_torch;
@@ -269,7 +277,7 @@ void ArrayReader::read_numpy(py::handle object, const Place& place, ArrayView* v
 
 // ---- torch -------------------------------------------------------------------------------------
 
-// Interned, so that the interpreter's cache of attributes finds them.
+// TensorNames holds interned attribute names, so that lookups hit Python's attribute cache.
 struct TensorNames {
   static py::object intern(const char* name) {
     return py::reinterpret_steal<py::object>(PyUnicode_InternFromString(name));
@@ -279,7 +287,7 @@ struct TensorNames {
              requires_grad = intern("requires_grad"), dtype = intern("dtype"),
              data_ptr = intern("data_ptr"), shape = intern("shape"), stride = intern("stride"),
              element_size = intern("element_size");
-  py::object strided;  // the layout, once seen
+  py::object strided;  // The torch.strided object is cached here on first use.
 };
 
 namespace {
@@ -290,7 +298,8 @@ py::object call(py::handle object, const py::object& method) {
   return py::reinterpret_steal<py::object>(result);
 }
 
-// Fills `view`, or says why the tensor's memory is not its contents. Throws what torch throws.
+// Fills `view` and returns "", or returns why the tensor's memory cannot be used directly.
+// Exceptions from torch propagate.
 std::string read_tensor(py::handle tensor, TensorNames& names, bool writable, ArrayView* view) {
   view->on_device = !tensor.attr(names.is_cpu).cast<bool>();
   if (view->on_device && !tensor.attr(names.is_cuda).cast<bool>()) {
@@ -344,7 +353,7 @@ void ArrayReader::read_torch(py::handle object, const Place& place, ArrayView* v
   }
   if (!why.empty()) refuse(place, why);
   if (dtype_name_ && !dtype.is(last_dtype_)) {
-    const std::string name = py::str(dtype);  // "torch.bfloat16"
+    const std::string name = py::str(dtype);  // The name has the form "torch.bfloat16".
     check_dtype(name.substr(name.find('.') + 1), place);
     last_dtype_ = dtype;
   }
@@ -380,7 +389,8 @@ void ArrayReader::read_other(py::handle object, const Place& place, ArrayView* v
   refuse(place, no_memory + why);
 }
 
-// False, with Python's error set, where the object does not export what is needed.
+// Fills `view` through the buffer protocol. Returns false, with a Python error set, if the object
+// cannot export a suitable buffer.
 bool ArrayReader::read_buffer(py::handle object, const Place& place, ArrayView* view) {
   if (!exports_->hold_buffer(object, PyBUF_RECORDS_RO | (writable_ ? PyBUF_WRITABLE : 0))) {
     if (!writable_) return false;
@@ -400,7 +410,8 @@ bool ArrayReader::read_buffer(py::handle object, const Place& place, ArrayView* 
   return true;
 }
 
-// numpy reads the description; the address is compared, as it would rather copy than fail.
+// Lets NumPy parse an __array_interface__. The address is checked afterwards, because NumPy may
+// silently copy the data.
 void ArrayReader::read_array_interface(py::handle object, py::handle interface, const Place& place,
                                        ArrayView* view) {
   py::object array;
@@ -473,7 +484,8 @@ void ArrayReader::read_dlpack(py::handle object, const Place& place, ArrayView* 
   view->item_bytes = item_bits / 8;
   view->dims = static_cast<size_t>(tensor->dims);
   set_axes(view, tensor->shape, tensor->strides, view->item_bytes);
-  exports_->hold(capsule);  // never consumed: it lets go of the memory when it is destroyed
+  // The capsule is never marked as consumed, so its own destructor releases the memory.
+  exports_->hold(capsule);
 }
 
 }  // namespace kvstore

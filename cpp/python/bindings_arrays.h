@@ -1,5 +1,5 @@
-// One Python array, tensor or buffer: where its memory is, and the hold on it.
-// Threads: everything here needs the interpreter's lock.
+// These classes locate the memory of a Python array, tensor or buffer, and keep it alive.
+// Everything in this header requires the GIL.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -21,16 +21,17 @@ namespace kvstore {
 
 // Raises `kvstore.errors.<class_name>(message)`.
 [[noreturn]] void raise_error(const char* class_name, const std::string& message);
-// A value as a message names it: short, whatever it is.
+// Returns repr(value), truncated for use in an error message.
 std::string show(pybind11::handle value);
 
-// An array as it describes itself. Byte count and reach are known to fit int64_t.
+// ArrayView describes an array's memory. ArrayReader guarantees that its size and its address span
+// fit in int64_t.
 struct ArrayView {
   uintptr_t data = 0;
   uint64_t item_bytes = 0;
   size_t dims = 0;
   std::array<int64_t, kArrayDimsMax> shape;
-  std::array<int64_t, kArrayDimsMax> strides;  // bytes
+  std::array<int64_t, kArrayDimsMax> strides;  // Strides are in bytes.
   bool on_device = false;
 
   std::span<const int64_t> shape_span() const { return {shape.data(), dims}; }
@@ -39,15 +40,16 @@ struct ArrayView {
 
 struct TensorNames;
 
-// Where in the caller's argument something is, for messages.
+// Place identifies an array within the caller's argument, for error messages.
 struct Place {
   std::optional<size_t> block = {};
   std::optional<size_t> piece = {};
-  std::optional<size_t> layer = {};  // of a paged cache, with K or V as its pieces
+  std::optional<size_t> layer = {};  // In a layer of a paged cache, piece 0 is K and piece 1 is V.
 };
 
-// Python objects held for the sake of their memory. A buffer export also forbids a resize; arrays
-// and tensors, which refuse one while they are referenced, are held by reference (much cheaper).
+// Exports keeps Python objects alive while their memory is in use. Buffers are held by an export,
+// which also prevents resizing. Arrays and tensors are held by a plain reference, which is much
+// cheaper, and enough for NumPy to refuse a resize.
 class Exports {
  public:
   Exports() = default;
@@ -56,28 +58,29 @@ class Exports {
   ~Exports() { release(); }
 
   void hold(pybind11::object object) { objects_.push_back(std::move(object)); }
-  // False with Python's error set, where the object refuses.
+  // Acquires and holds the object's buffer. Returns false, with a Python error set, on failure.
   bool hold_buffer(pybind11::handle object, int flags);
   const Py_buffer& last_buffer() const { return buffers_.back(); }
   void release();
 
  private:
   std::vector<pybind11::object> objects_;
-  std::deque<Py_buffer> buffers_;  // never moved: an export may point into itself
+  // A deque never moves its items, which matters because a Py_buffer may point into itself.
+  std::deque<Py_buffer> buffers_;
 };
 
-// Reads arrays of one argument, checking what each must fulfil by itself: memory that can be
-// described, the dtype, writable if a target. All are on the CPU or on one GPU.
+// ArrayReader inspects the arrays of one argument. It checks that each has accessible memory and
+// the right dtype, that targets are writable, and that all are on the CPU or all on one GPU.
 class ArrayReader {
  public:
   ArrayReader(Exports* exports, bool writable, std::optional<std::string> dtype_name);
   ~ArrayReader();
 
   void read(pybind11::handle object, const Place& place, ArrayView* view);
-  // Raises InvalidArgument where others were on the other side.
+  // Raises InvalidArgument if the argument mixes CPU and GPU memory.
   void check_side(bool on_device, const Place& place);
   const DeviceArrays& on_device() const { return on_device_; }
-  // "source block 3, piece 1"
+  // Returns text such as "source block 3, piece 1" for an error message.
   std::string describe(const Place& place) const;
 
  private:
@@ -100,12 +103,12 @@ class ArrayReader {
   Exports* exports_;
   bool writable_;
   std::optional<std::string> dtype_name_;
-  // The last type and dtype seen: a batch mostly repeats them.
+  // The last type and dtype are cached, because the arrays of a batch usually share them.
   pybind11::object last_type_;
   Reader last_reader_ = nullptr;
   pybind11::object last_dtype_;
-  std::unique_ptr<TensorNames> tensor_names_;  // made for the first tensor
-  std::optional<bool> side_;                   // of the first: whether it is on a device
+  std::unique_ptr<TensorNames> tensor_names_;  // The names are created for the first tensor.
+  std::optional<bool> side_;                   // The value is true if the first array was on a GPU.
   DeviceArrays on_device_;
 };
 

@@ -1,4 +1,4 @@
-// Transfers as Python sees them.
+// This file binds the store's background transfers.
 #include <pybind11/stl.h>
 
 #include <system_error>
@@ -14,8 +14,8 @@ namespace {
 
 using Kind = Transfers::Kind;
 
-// Moved into the worker's closure; ends with it, before the transfer is called done. The buffers
-// are kept longer (Store::Held).
+// A Job holds a transfer's arguments. The worker's closure owns it, and destroys it before the
+// transfer is marked done. Store::Held keeps the buffers alive for longer.
 template <class Arguments>
 struct Job {
   template <class... Given>
@@ -38,7 +38,7 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    // In process a match takes a few microseconds, which is less than handing it over.
+    // An embedded store runs a match inline: its few microseconds cost less than a thread handoff.
     transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
@@ -48,13 +48,15 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
                                     " transfers have finished and nobody has collected them; call "
                                     "drain(), or wait for each");
   }
-  // In one step with the submission: an interrupt finds both done or neither.
+  // The transfer is recorded here rather than in Python, so that Ctrl-C cannot leave it submitted
+  // but untracked.
   lent_[transfer->id] = {transfer, std::move(buffers), owner};
   owner.attr("_native") = transfer;
   return transfer;
 }
 
-// What comes out may run finalizers when it is dropped: last, when nothing here is half done.
+// Removes a transfer from lent_. Destroying the result may run Python finalizers, so the caller
+// must keep it until the store's state is consistent.
 Store::Held Store::take_back(uint64_t id) {
   const auto at = lent_.find(id);
   if (at == lent_.end()) return {};
@@ -68,7 +70,8 @@ std::vector<Store::Held> Store::take_back_abandoned() {
   std::erase_if(abandoned_, [&](uint64_t id) {
     const auto at = lent_.find(id);
     if (at != lent_.end() && !at->second.transfer->done.load()) return false;
-    if (at != lent_.end()) transfers_->wait(*at->second.transfer, 0);  // drain() names it no more
+    // Waiting collects the transfer, so that drain() does not return it.
+    if (at != lent_.end()) transfers_->wait(*at->second.transfer, 0);
     gone.push_back(take_back(id));
     return true;
   });
@@ -193,7 +196,7 @@ py::list Store::drain() {
 }
 
 bool Store::wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns) {
-  check_fork(pid_);  // also after close(): what was submitted can still be asked for
+  check_fork(pid_);  // No Call is taken here, because results must remain available after close().
   const Nanos deadline = deadline_after(timeout_ns);
   const bool done = transfer->done.load() ? transfers_->wait(*transfer, deadline)
                                           : wait_in_slices(deadline, [&](Nanos until) {
@@ -216,7 +219,7 @@ void Store::cancel(Transfer& transfer) {
   calls_.fetch_sub(1);
 }
 
-// Nobody will ask for it: ends it, and what was lent to it comes back once it has ended.
+// Cancels a transfer whose result nobody will collect. Its buffers are released after it has ended.
 void Store::abandon(const std::shared_ptr<Transfer>& transfer) {
   cancel(*transfer);
   abandoned_.push_back(transfer->id);

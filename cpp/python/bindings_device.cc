@@ -15,11 +15,11 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-constexpr uintptr_t kDefaultStream = 1;  // CUDA's own number for it
+constexpr uintptr_t kDefaultStream = 1;  // CUDA's legacy default stream has this handle.
 
 bool is_tensor(py::handle array) { return py::hasattr(array, "is_cuda"); }
 
-// What the caller gives the array's GPU to do now goes there.
+// Returns the CUDA stream on which the caller currently queues work for this array.
 uintptr_t stream_of(py::handle array) {
   if (is_tensor(array)) {
     const py::object cuda = py::module_::import("torch").attr("cuda");
@@ -46,7 +46,8 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
 
 std::unique_ptr<DeviceUse> DeviceArrays::record_event(bool ordered) const {
   if (device_ == nullptr) return nullptr;
-  // The self-test must not run inside a call's deadline. If it fails, the call says so.
+  // Run the GPU's self-test now, so that it does not count against the call's deadline. If it
+  // fails, the call itself reports the error.
   std::string unprepared;
   without_gil_if(!device_->prepared(), [&] { device_->prepare(&unprepared); });
   auto use = std::make_unique<DeviceUse>();
@@ -95,7 +96,7 @@ void bind_device(py::module_& m) {
     std::string error;
     const auto device = Device::open(number, &error);
     if (device == nullptr || !device->prepare(&error)) raise_error("DeviceFailed", error);
-    take_notices();  // The caller tells the result.
+    take_notices();  // The notices are discarded, because the caller reports the result itself.
     py::dict whys;
     whys["kernel"] = device->paths().why_staged;
     whys["batches"] = device->paths().why_unbatched;

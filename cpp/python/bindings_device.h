@@ -1,5 +1,5 @@
-// Arrays in a GPU's memory: which GPU, and what the streams that work on them have been given.
-// Threads: everything here needs the interpreter's lock.
+// DeviceArrays tracks the GPU and the CUDA streams of a call's arrays, so that a transfer can wait
+// for the work queued on them. Everything in this header requires the GIL.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -14,21 +14,23 @@ namespace kvstore {
 
 class DeviceArrays {
  public:
-  // Notes an array whose memory begins at `address`. An empty text, or why it cannot be used.
+  // Adds an array whose memory begins at `address`. Returns "", or the reason it cannot be used.
   std::string add(pybind11::handle array, uintptr_t address);
   bool empty() const { return device_ == nullptr; }
   const Device* device() const { return device_; }
-  // Everything that these arrays' streams have been given until now. Null: no array is on a device.
-  // A use that is not `ordered` waits for none of that.
+  // Records a CUDA event on each of the arrays' streams, for the transfer to wait on. If `ordered`
+  // is false, no events are recorded. Returns null if no array is on a GPU.
   std::unique_ptr<DeviceUse> record_event(bool ordered = true) const;
 
  private:
   const Device* device_ = nullptr;
-  std::vector<pybind11::object> arrays_;  // one for each way to ask for a stream
+  // These arrays are asked for their CUDA streams. Torch tensors share one, so only the first is
+  // kept.
+  std::vector<pybind11::object> arrays_;
 };
 
-void log_notices();  // to Python's logger "kvstore"
-// Logs the notices, and raises DeviceFailed if there is an error.
+void log_notices();  // Passes the core's pending log messages to the Python logger "kvstore".
+// Logs the core's pending messages, and raises DeviceFailed unless `error` is empty.
 void check_device(const std::string& error = {});
 
 void bind_device(pybind11::module_& m);

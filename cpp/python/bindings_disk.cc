@@ -1,4 +1,5 @@
-// The SSD tier's journal (kvstore/journal.py): what it is to write, and what it has found.
+// These bindings connect the SSD tier to its journal (kvstore/journal.py). They hand out the
+// changes to write, and restore the tier from the journal at startup.
 #include <pybind11/stl.h>
 
 #include <map>
@@ -21,7 +22,7 @@ Disks& ssd_of(Node& node) {
 
 Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 
-// (number, changes as (key, value or None))
+// Waits for a disk's next journal batch, and returns (batch number, [(key, value or None)]).
 py::tuple batch(Node& node, size_t disk, int64_t timeout_ns) {
   Regions& ssd = ssd_of(node).disk(disk);
   const Regions::JournalBatch told =
@@ -35,8 +36,8 @@ py::tuple batch(Node& node, size_t disk, int64_t timeout_ns) {
   return py::make_tuple(told.number, changes);
 }
 
-// (life, [(position, offset, key, namespace, version, length, text)]); None: damaged, or of another
-// format
+// Decodes an SSD region's table into (generation, [(position, offset, key, namespace, version,
+// length, text)]). Returns None if the table is damaged or has another format.
 py::object read_region(const std::string& bytes) {
   RegionTable table;
   if (!table.decode(bytes)) return py::none();
@@ -58,7 +59,9 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// [(outcome, the disk whose journal has the regions or None, step)]
+// Starts restoring the SSD tier, and returns (outcome, journal, step) for each disk. `journal` is
+// the index of the journal that lists the disk's regions, or None. Regions must be restored in
+// aligned groups of `step`.
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
   constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
@@ -106,13 +109,13 @@ void bind_disk(py::module_& m, NodeClass& node) {
       .def("ssd_restore", &restore)
       .def("ssd_end_restore",
            [](Node& self) {
-             ssd_of(self);  // It raises if there is none.
+             ssd_of(self);  // This call raises if the node has no SSD tier.
              without_gil_if(true,
                             [&] { self.ssd_tier()->end_restore(self.blocks(), self.promoter()); });
            })
       .def("ssd_save",
            [](Node& self, int64_t timeout_ns) {
-             ssd_of(self);  // It raises if there is none.
+             ssd_of(self);  // This call raises if the node has no SSD tier.
              uint64_t lost_pins = 0;
              without_gil_if(true, [&] {
                self.prefetcher().stop();
@@ -123,7 +126,7 @@ void bind_disk(py::module_& m, NodeClass& node) {
            })
       .def("ssd_hold_back",
            [](Node& self) {
-             ssd_of(self);  // It raises if there is none.
+             ssd_of(self);  // This call raises if the node has no SSD tier.
              self.ssd_tier()->hold_back();
            })
       .def("ssd_close", [](Node& self) { ssd_of(self).close(); })

@@ -1,4 +1,4 @@
-// Causes of misses, the live curve and recordings as Python sees them (kvstore/demand.py).
+// This file binds hit statistics, causes of misses and match recordings for kvstore/demand.py.
 #include <pybind11/stl.h>
 
 #include "client/admin.h"
@@ -45,7 +45,8 @@ auto interruptibly(Work&& work) {
   return without_gil_if(true, work);
 }
 
-// A tool's connection to a node or a master of wire 3.
+// HitStatsLink is a tool's connection to a node or master, which must speak wire version 3 or
+// later.
 class HitStatsLink {
  public:
   HitStatsLink(const std::string& server, const std::string& token, int64_t timeout_ns)

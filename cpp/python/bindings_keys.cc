@@ -1,6 +1,5 @@
-// Keys and checksums for Python: converts, drops the lock where the work is long, nothing else.
-// kvstore/keys.py is the only caller and checks what people pass; what is checked here keeps a
-// mistake of ours from reading beyond a buffer.
+// This file binds key hashing and checksums, and releases the GIL for large inputs. kvstore/keys.py
+// validates user input, so most checks here only guard against reading past the end of a buffer.
 
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
@@ -25,12 +24,12 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// About 50 us of work, from which on the interpreter's lock is dropped (taking it back beside a
-// busy thread costs up to 5 ms, so not for less).
+// Inputs of at least these sizes (about 50 us of work) release the GIL. Shorter work keeps it,
+// because reacquiring it from a busy thread costs up to 5 ms.
 constexpr size_t kLongHashBytes = size_t{64} << 10;
 constexpr size_t kLongChecksumBytes = size_t{1} << 20;
 
-// An array's items as they lie.
+// Returns the items of a contiguous one-dimensional array without copying them.
 template <typename Item>
 std::span<const Item> items_of(const py::buffer_info& array, const char* name) {
   const bool plain = array.ndim == 1 && array.itemsize == sizeof(Item) &&
@@ -54,7 +53,7 @@ ChainHash chain_hash(const py::bytes& hash) {
   return result;
 }
 
-// `count` new keys. Filled without the interpreter's lock if many bytes are hashed.
+// Allocates `count` keys and calls `fill` on them, without the GIL if many bytes are hashed.
 template <typename Fill>
 py::bytes new_keys(size_t count, size_t bytes_hashed, Fill&& fill) {
   PyObject* bytes = PyBytes_FromStringAndSize(nullptr, static_cast<Py_ssize_t>(count * kKeyBytes));
@@ -73,7 +72,7 @@ py::bytes chain_keys_of(const py::bytes& parent, const py::buffer& tokens, size_
   if (block_tokens == 0) raise_error("InvalidArgument", "block_tokens is 0");
   const size_t count = row.size() / block_tokens;
 
-  py::tuple held;  // keeps the extra keys alive, whatever becomes of the list
+  py::tuple held;  // The tuple keeps the extra keys alive even if another thread changes the list.
   std::vector<std::string_view> more;
   size_t bytes = count * (block_tokens * sizeof(uint32_t) + 64);
   if (extra) {
@@ -99,7 +98,7 @@ py::bytes id_keys_of(const py::bytes& root, const py::buffer& ids, uint16_t rank
   });
 }
 
-// The bytes of a name: a str's UTF-8, or bytes as they are.
+// Returns the bytes of a text key, which is either a bytes object or a str encoded as UTF-8.
 std::string_view name_of(const py::handle& name) {
   Py_ssize_t bytes = 0;
   const char* text = nullptr;
@@ -122,7 +121,7 @@ std::string_view name_of(const py::handle& name) {
 
 py::bytes text_keys_of(const py::bytes& root, const py::list& names, uint16_t rank,
                        uint16_t world_size) {
-  const py::tuple held(names);  // keeps them alive, whatever becomes of the list
+  const py::tuple held(names);  // The tuple keeps the names alive even if the list is changed.
   std::vector<std::string_view> texts;
   texts.reserve(held.size());
   size_t bytes = 0;
@@ -136,7 +135,7 @@ py::bytes text_keys_of(const py::bytes& root, const py::list& names, uint16_t ra
   });
 }
 
-// Integers from 0 to `Item`'s largest, and what they are called in messages.
+// kItemName is the word that error messages use for an integer of type `Item`.
 template <typename Item>
 constexpr const char* kItemName = nullptr;
 template <>
@@ -154,12 +153,13 @@ template <typename Item>
                                      std::to_string(std::numeric_limits<Item>::max()));
 }
 
-// An integer by Python's own rule (__index__), bool apart: True is no token.
+// Converts any object with __index__ to an Item. Booleans are rejected, since True is not a token
+// id.
 template <typename Item>
 Item item_of(size_t position, PyObject* item) {
-  py::object number;  // holds what __index__ returned
+  py::object number;  // This object owns the result of __index__.
   if (!PyLong_CheckExact(item)) {
-    // NumPy's bool has an __index__ before 2.3.
+    // NumPy's bool needs its own check, because it has an __index__ before NumPy 2.3.
     const bool is_bool =
         PyBool_Check(item) || std::string_view(Py_TYPE(item)->tp_name).starts_with("numpy.bool");
     if (!is_bool) number = py::reinterpret_steal<py::object>(PyNumber_Index(item));
@@ -174,8 +174,8 @@ Item item_of(size_t position, PyObject* item) {
   return static_cast<Item>(value);
 }
 
-// A list of Python integers as one row of `Item`. In native code because numpy takes longer over
-// 131,072 of them than hashing them takes, and turns True into a token.
+// Packs a list of Python integers into an array of `Item`. NumPy is avoided because it accepts True
+// as a token, and takes longer to convert 131,072 integers than it takes to hash them.
 template <typename Item>
 py::bytes pack(const py::object& list) {
   const auto items =
@@ -187,7 +187,8 @@ py::bytes pack(const py::object& list) {
     PyObject* item = PySequence_Fast_GET_ITEM(items.ptr(), i);
     if (PyLong_CheckExact(item)) {
       row.push_back(item_of<Item>(row.size(), item));
-    } else {  // held: __index__ may change the list, which is why its size is read each time
+    } else {
+      // __index__ may modify the list, so the item is kept alive and the loop rereads the size.
       const auto held = py::reinterpret_borrow<py::object>(item);
       row.push_back(item_of<Item>(row.size(), held.ptr()));
     }

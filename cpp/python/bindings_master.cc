@@ -1,4 +1,4 @@
-// The master (master/master.h) as Python sees it.
+// This file binds the master (master/master.h).
 #include <pybind11/stl.h>
 
 #include <algorithm>
@@ -32,7 +32,8 @@ BlockKey key_in(std::string_view bytes) {
   return keys_in(bytes).front();
 }
 
-// 0: taken; 1: no such node; 2: the stripe was never told whole.
+// Applies a node's report for one stripe. Returns 0 on success, 1 if the node is unknown, or 2 if
+// the node must first resync the whole stripe.
 int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
               std::string_view held) {
   if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)
@@ -49,7 +50,7 @@ int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::s
       without_gil_if(true, [&] { return master.on_stripes(node, {&delta, 1}); }));
 }
 
-// (node, gone, keys, held): as in proto/kvstore.proto, `Change`.
+// Returns (node, gone, keys, held), the fields of `Change` in proto/kvstore.proto.
 py::tuple change_of(uint32_t node, bool gone, const std::vector<BlockEvent>& events) {
   std::string keys, held;
   keys.reserve(events.size() * kKeyBytes);
@@ -176,7 +177,8 @@ void bind_membership(MasterClass& master) {
            [](Master& self, std::string error) { self.registry.on_failure(std::move(error)); });
 }
 
-// A node is (epoch, capacity_bytes, host, suspect); its load is (age in seconds, free bytes) or None.
+// A node is described as (epoch, capacity_bytes, host, suspect), and its load as (eviction age in
+// seconds, free bytes) or None.
 using DescribedNode = std::tuple<uint64_t, uint64_t, std::string, bool>;
 using DescribedLoad = std::optional<std::pair<double, uint64_t>>;
 std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedNode>& nodes,
@@ -253,7 +255,7 @@ void bind_blocks(MasterClass& master) {
 
 }  // namespace
 
-// A node of wire 1 has no age.
+// Converts a node's state to a dict. `eviction_age_s` is None for a node of wire version 1.
 py::dict to_python(const wire::NodeState& state) {
   py::dict fields, copied;
   const double age_s = static_cast<double>(state.load.eviction_age) / 1e9;

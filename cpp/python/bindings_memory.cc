@@ -18,7 +18,7 @@ namespace {
 
 bool is_integer(py::handle object) {
   if (PyLong_Check(object.ptr())) return !PyBool_Check(object.ptr());
-  // Arrays have an __index__ too: only numpy's scalars are meant.
+  // Arrays also have an __index__, but only NumPy's integer scalars should pass.
   return PyIndex_Check(object.ptr()) != 0 && !py::isinstance<py::array>(object) &&
          py::isinstance(object, py::module_::import("numpy").attr("integer"));
 }
@@ -33,12 +33,12 @@ bool is_list(py::handle object) {
   return PyList_Check(object.ptr()) || PyTuple_Check(object.ptr());
 }
 
-// A list as it is now: reading an item may run Python code that changes the list.
+// Copies a list into a tuple, because reading an item may run Python code that changes the list.
 py::tuple snapshot(py::handle list) {
   return py::reinterpret_steal<py::tuple>(PySequence_Tuple(list.ptr()));
 }
 
-// One call's argument, cut into blocks.
+// BlockReader splits a call's source or target argument into one BlockMemory per block.
 class BlockReader {
  public:
   BlockReader(Exports* exports, const BufferRules& rules, std::vector<BlockMemory>* blocks)
@@ -53,7 +53,7 @@ class BlockReader {
   }
 
  private:
-  // These return true where a target overlaps itself.
+  // read_array() and read_items() return true if parts of a writable target overlap.
   bool read_array(py::handle object);
   bool read_items(const py::tuple& items);
 
@@ -71,7 +71,7 @@ class BlockReader {
   ArrayReader reader_;
   std::vector<BlockMemory>* blocks_;
   ArrayView view_;
-  // Of the block being read.
+  // runs_ and bytes_ accumulate the block that is currently being read.
   BlockMemory::Runs runs_;
   uint64_t bytes_ = 0;
 };
@@ -106,13 +106,13 @@ bool BlockReader::read_array(py::handle object) {
     }
   }
   if (!rules_.writable) return false;
-  // All blocks as one run: decided by its few dimensions, however many blocks there are.
+  // Treating all blocks as one strided run makes the overlap check independent of their number.
   const BlockMemory whole(0, std::make_shared<const BlockMemory::Runs>(BlockMemory::Runs{
                                  make_run(view_.data, view_.item_bytes, shape, strides)}));
   return any_overlap({&whole, 1});
 }
 
-// Makes one row a block of a flat array that holds all blocks' bytes; other arrays stay.
+// Reshapes a flat array to one row per block. The view is unchanged if the block size is unknown.
 void BlockReader::cut_rows() {
   const size_t num_blocks = rules_.num_blocks;
   const uint64_t total = static_cast<uint64_t>(view_.shape[0]) * view_.item_bytes;

@@ -1,5 +1,5 @@
-// Python's objects as block memories. Bindings without brains: describe, check, hold.
-// Threads: everything here needs the interpreter's lock, but for reading `blocks()`.
+// Buffers validates the Python objects passed to a call, describes their memory as blocks, and
+// keeps them alive. Everything in this header requires the GIL, except reading `blocks()`.
 #pragma once
 
 #include <pybind11/pybind11.h>
@@ -14,44 +14,44 @@
 
 namespace kvstore {
 
-// What the blocks of a call must be.
+// BufferRules lists the requirements that a call's blocks must meet.
 struct BufferRules {
   size_t num_blocks = 0;
-  std::optional<uint64_t> block_bytes;    // none: each block any size from 1
-  bool writable = false;                  // a target: writable, and no byte twice
-  std::optional<std::string> dtype_name;  // none: opaque, any dtype
+  std::optional<uint64_t> block_bytes;  // If the size is unset, any non-empty block is accepted.
+  bool writable = false;  // The blocks are targets, so they must be writable and must not overlap.
+  std::optional<std::string> dtype_name;  // If the name is unset, any dtype is accepted.
 };
 
-// The memory of a call's blocks, and the hold on the Python objects it lies in: they live and keep
-// their size until `release` or destruction.
-// Owner: the caller of the native work keeps this alive until that work is over, and lets the last
-// reference go with the interpreter's lock held.
+// Buffers describes the memory of a call's blocks, and holds the Python objects that own it until
+// release() or destruction. The caller must keep it alive until the native work has ended, and must
+// hold the GIL when dropping the last reference.
 class Buffers {
  public:
-  // `blocks` is one array of shape (n, ...) whose axis 0 counts the blocks; or one flat array of n
-  // blocks' bytes; or a list or tuple of n items, an item being an array or a list of pieces, a
-  // piece an array or a tuple (pointer, length).
-  // Throws InvalidArgument, SpecMismatch or BlockTooLarge (of kvstore.errors); then holds nothing.
+  // `blocks` is an array of shape (n, ...), a flat array with the bytes of n blocks, or a list or
+  // tuple of n items. An item is an array or a list of pieces, and a piece is an array or a
+  // (pointer, length) tuple. Raises InvalidArgument, SpecMismatch or BlockTooLarge, and then holds
+  // nothing.
   Buffers(pybind11::handle blocks, const BufferRules& rules);
-  // Pages of an engine's cache, whose memory `owner` holds. `marks`: a byte of each.
+  // Wraps pages of an engine's KV cache, which `owner` keeps alive. `marks` has one byte of each
+  // page, for lent().
   Buffers(std::vector<BlockMemory> blocks, std::vector<BlockMemory> marks,
           std::unique_ptr<DeviceUse> device, pybind11::object owner);
   Buffers(const Buffers&) = delete;
   Buffers& operator=(const Buffers&) = delete;
 
-  // Empty once released.
+  // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // What stands for the blocks where calls under way are compared. Pages are woven into each other:
-  // a byte says as much as all their pieces, and is compared in no time.
+  // Returns the memory used to detect conflicts between concurrent calls. An engine's pages are
+  // interleaved and slow to compare, so each page is represented by a single byte.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
-  // Null: the blocks are in the CPU's memory. Else they are read and written through this only.
+  // Returns null for CPU memory. Blocks on a GPU must be accessed only through the returned object.
   const DeviceUse* device() const { return device_.get(); }
   void release();
 
  private:
   Exports exports_;
   std::vector<BlockMemory> blocks_;
-  std::vector<BlockMemory> marks_;  // of pages only
+  std::vector<BlockMemory> marks_;  // The list is empty unless the blocks are an engine's pages.
   std::unique_ptr<DeviceUse> device_;
 };
 

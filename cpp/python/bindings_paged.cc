@@ -1,5 +1,5 @@
-// An engine's paged KV memory: described once, then any of its pages are a call's blocks.
-// Threads: everything here needs the interpreter's lock.
+// An engine's paged KV cache is described here once, so that later calls need only page numbers.
+// Everything in this file requires the GIL.
 #include <pybind11/numpy.h>
 #include <pybind11/stl.h>
 
@@ -18,7 +18,7 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Raises InvalidArgument where a number is no page's, or with `once` comes again.
+// Raises InvalidArgument if a page number is out of range, or is repeated although `once` is set.
 void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once) {
   const auto numbers = pages.unchecked<1>();
   std::vector<bool> seen(once ? num_pages : 0);
@@ -35,24 +35,25 @@ void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once)
   }
 }
 
-// All pages share one description and differ by their origin: page number times page stride.
-// Owns the hold on the arrays; buffers made from it keep it alive.
+// Pages describes an engine's KV cache. All pages share one layout, offset by the page number times
+// the page stride. Pages keeps the arrays alive, and each Buffers made from it keeps Pages alive.
 class Pages {
  public:
-  // A layer: its arrays in the order of the block's bytes, with pages on axis 0, as many in each.
+  // Each layer lists its arrays in the order of a block's bytes. Every array must have the same
+  // number of pages on axis 0.
   Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_bytes,
         const std::optional<std::string>& dtype_name);
 
   size_t num_pages() const { return num_pages_; }
   bool on_gpu() const { return !on_device_.empty(); }
-  // On a GPU: runs its self-test and begins to pin the pool, so that the first request need not.
-  // Returns whether the pages are on a GPU.
+  // Returns whether the pages are on a GPU. If so, it also runs the GPU's self-test and starts
+  // pinning the pool, so that the first request is not delayed.
   bool prepare(Store& store) const;
-  // REQUIRES: `self` is this object as Python holds it.
+  // Returns the Buffers for these page numbers. REQUIRES: `self` is the Python wrapper of a Pages.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                           bool writable, bool ordered);
-  // Moves all pages to or from pinned memory at `flat`, without a store and without checksums, so
-  // that the doctor can tell the GPU's share of a transfer's time from the CPU's.
+  // Copies all pages to or from pinned memory at `flat`, without a store or checksums. `kvstore
+  // doctor` uses this to separate the GPU's share of a transfer's time from the CPU's.
   void move_unchecked(uintptr_t flat, bool to_gpu) const;
 
  private:
@@ -62,8 +63,8 @@ class Pages {
   Exports exports_;
   DeviceArrays on_device_;
   size_t num_pages_ = 0;
-  uint64_t page_stride_ = 0;  // bytes; may stand for a negative one
-  uintptr_t mark_ = 0;        // of page 0: the first byte of its K
+  uint64_t page_stride_ = 0;  // The stride is in bytes, and a negative stride wraps around.
+  uintptr_t mark_ = 0;        // This is the address of the first byte of page 0.
   std::shared_ptr<BlockMemory::Runs> runs_ = std::make_shared<BlockMemory::Runs>();
   BlockMemory first_page_;
 };
@@ -87,7 +88,7 @@ Pages::Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_
     raise_error("SpecMismatch", "a page of all layers has " + std::to_string(first.bytes()) +
                                     " bytes, the spec's block has " + std::to_string(block_bytes));
   }
-  // What a layer passed twice, or a wrong stride, looks like from the first pages and the last.
+  // Checking the first two pages and the last one catches a repeated layer or a wrong stride.
   std::vector<BlockMemory> some{first};
   if (num_pages_ > 1) some.push_back(page(1));
   if (num_pages_ > 2) some.push_back(page(num_pages_ - 1));

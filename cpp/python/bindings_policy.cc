@@ -1,4 +1,4 @@
-// Policies without a store, as studies run them.
+// This file binds the eviction policies on their own, so that simulations can run without a store.
 #include <pybind11/stl.h>
 
 #include "policy/policy_cache.h"

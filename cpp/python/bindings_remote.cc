@@ -1,4 +1,4 @@
-// A node elsewhere as Python sees it, and serving one.
+// This file binds both ends of the network: connecting to a node or cluster, and running a server.
 #include <pybind11/stl.h>
 
 #include <system_error>
@@ -72,7 +72,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   return std::make_shared<Store>(std::move(store));
 }
 
-// What a server serves, and the RDMA NICs by which it is read.
+// Serving holds the service that a server runs, and the RDMA NICs through which clients read it.
 struct Serving {
   OpenService open;
   size_t disks = 0;
@@ -95,7 +95,8 @@ std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
   return revocations;
 }
 
-// Returns this host's physical NICs with what makes each near, in groups from the nearest on.
+// Groups this host's physical NICs by their distance from the GPU, nearest first. Each group is a
+// tuple (name of the distance, NIC names).
 py::list nics_near(const std::string& gpu, const std::string& root) {
   const Home home{{}, gpu, root};
   std::map<Nearness, py::list> groups;
@@ -106,7 +107,7 @@ py::list nics_near(const std::string& gpu, const std::string& root) {
   return ordered;
 }
 
-// Serving ends with the object; a forked child leaves its parent's alone.
+// ServerHandle owns a running server, and stops it on destruction, except in a forked child.
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,
@@ -200,7 +201,7 @@ class ServerHandle {
     std::ranges::for_each(server().nics(), add);
     return paths;
   }
-  // By kind of request: the counts of the buckets, and the sum in seconds.
+  // Returns the latency histogram of each request kind as (bucket counts, sum in seconds).
   py::dict latencies() const {
     py::dict kinds;
     for (size_t kind = 0; kind < Latencies::kKinds.size(); ++kind) {
@@ -218,14 +219,15 @@ class ServerHandle {
   void look_again() { server().look_again(); }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
-    auto leaving = std::move(membership_);  // With the GIL, since other threads ask it.
+    // membership_ is moved out while the GIL is held, because other Python threads read it.
+    auto leaving = std::move(membership_);
     return without_gil_if(true, [&] {
       const bool in_time = stopping.stop(deadline_after(timeout_ns));
       leaving.reset();
       return in_time;
     });
   }
-  // A node's: what it holds is told to these masters from now on.
+  // Joins the node to a cluster, and starts reporting its blocks to these masters.
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
     Server& telling = server();
@@ -275,11 +277,11 @@ class ServerHandle {
   }
   const pid_t pid_;
   const std::shared_ptr<Revocations> revocations_;
-  std::shared_ptr<Node> node_;               // null: a master's
-  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns them.
+  std::shared_ptr<Node> node_;               // The node is null if the server belongs to a master.
+  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns these fabrics.
   std::shared_ptr<Server> server_;
   std::shared_ptr<std::atomic<uint32_t>> disks_full_ = std::make_shared<std::atomic<uint32_t>>();
-  std::shared_ptr<Membership> membership_;  // ends before the server
+  std::shared_ptr<Membership> membership_;  // The membership must be destroyed before the server.
 };
 
 // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature pybind11 asks for
@@ -293,7 +295,8 @@ void translate_lost_node(std::exception_ptr error) {
                                  ? "InvalidArgument"
                                  : "NodeUnavailable";
     const py::object type = py::module_::import("kvstore.errors").attr(name);
-    std::string message = lost.what();  // ends with the code's own words
+    // what() ends with the error code's generic text, which is stripped from the message.
+    std::string message = lost.what();
     const std::string words = ": " + lost.code().message();
     if (message.ends_with(words)) message.resize(message.size() - words.size());
     PyErr_SetString(type.ptr(), message.c_str());

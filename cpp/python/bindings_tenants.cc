@@ -1,4 +1,5 @@
-// What a master's Python side keeps beside the index: tenants, stored versions, and who leads.
+// This file binds the master's state that Python manages: tenants, namespace versions and
+// leadership.
 #include <pybind11/stl.h>
 
 #include <map>
@@ -13,7 +14,7 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// With `own`, the matches are only those that this master has answered.
+// Returns each namespace's usage. With `own`, the match counts exclude those of other masters.
 py::list uses(Master& master, bool own) {
   py::list all;
   auto matched = master.other_masters.sums(monotonic_now());
@@ -40,7 +41,7 @@ py::list uses(Master& master, bool own) {
   return all;
 }
 
-// By tenant: the most bytes in DRAM, on SSDs, and pinned.
+// Quotas maps each tenant to its limits on DRAM, SSD and pinned bytes.
 using Quotas = std::map<std::string, std::array<std::optional<uint64_t>, 3>>;
 void set_quotas(Master& master, const Quotas& quotas) {
   std::vector<wire::Quota> all;

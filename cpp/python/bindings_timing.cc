@@ -1,4 +1,5 @@
-// The protocol's waits (values/timing.h) by name, in seconds.
+// This file exposes the timeouts and intervals of values/timing.h to Python, by name and in
+// seconds.
 #include <cmath>
 
 #include "python/bindings.h"

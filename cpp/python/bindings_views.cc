@@ -1,4 +1,4 @@
-// Leases, views and grants as Python sees them.
+// This file binds leases, zero-copy views and grants (the reserved slots of a put).
 #include <pybind11/stl.h>
 
 #include <algorithm>
@@ -12,7 +12,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// A lease that views hang on: it ends with close() and the last export, whichever is later.
+// ViewHold keeps a lease open for zero-copy views. The lease ends once the hit has been closed and
+// the last exported buffer has been released.
 struct ViewHold {
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
@@ -28,8 +29,8 @@ struct ViewHold {
   }
 };
 
-// One extent of a block. Only memoryviews over it are handed out; it counts them, which pybind11's
-// buffers cannot.
+// ExtentObject is the Python object behind the memoryviews of one extent of a block. It uses the C
+// API because it must count its exports, which pybind11's buffer support cannot do.
 struct ExtentObject {
   PyObject_HEAD std::shared_ptr<ViewHold>* hold;
   uint8_t* data;
@@ -112,7 +113,7 @@ class Leases {
 
   std::vector<uint64_t> lengths() const { return lengths_; }
 
-  // With `count` only so many of the targets are filled.
+  // Copies the leased blocks from `first` on into `buffers`. `count` limits how many are filled.
   py::tuple read(size_t first, const Buffers& buffers, uint64_t range_first, uint64_t range_bytes,
                  int64_t timeout_ns, std::optional<size_t> count) {
     const Store::Call call(*store_);
@@ -147,7 +148,7 @@ class Leases {
     return to_python(outcome, blocks);
   }
 
-  // One list of memoryviews a block, one memoryview an extent.
+  // Returns a list of memoryviews for each block, with one memoryview per extent.
   py::list views() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
@@ -174,7 +175,7 @@ class Leases {
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }
-      open_batch();  // Another thread may have closed the hit.
+      open_batch();  // Check again, because another thread may have closed the hit meanwhile.
       hold_ = std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
     }
     py::list blocks;
@@ -202,8 +203,8 @@ class Leases {
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
-  // Whether the lease was held until now. With views exported it lives on until the last is gone.
-  // The store may be closed before.
+  // Releases the lease, and returns whether it was still valid. If views are exported, the lease
+  // lasts until the last one is released. This function also works after the store is closed.
   bool release() {
     check_fork(store_->pid());
     if (released_) return held_;
@@ -216,25 +217,29 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
-    batch_.reset();  // It would keep a dead node's pool mapped.
+    batch_.reset();  // Keeping the batch would keep a dead node's pool mapped.
     return held_;
   }
 
   size_t num_exported() const { return hold_ == nullptr ? 0 : hold_->exports; }
 
  private:
-  // A call keeps the batch: another thread may give the lease back meanwhile.
+  // Returns a shared reference to the batch, because another thread may release the lease during a
+  // call.
   std::shared_ptr<LeaseBatch> open_batch() const {
     if (released_) raise_error("StoreClosed", "the lease was given back; match again");
     return batch_;
   }
 
   const std::shared_ptr<Store> store_;
-  std::shared_ptr<Transport> transport_;  // until released
-  Transport& maker_ = *transport_;  // It is valid during a call, even if another thread releases.
-  std::shared_ptr<LeaseBatch> batch_;  // the same
+  std::shared_ptr<Transport> transport_;  // release() resets this pointer.
+  // This reference stays valid during a Store::Call, even if another thread calls release().
+  Transport& maker_ = *transport_;
+  std::shared_ptr<LeaseBatch> batch_;  // release() resets this pointer.
   std::vector<uint64_t> lengths_;
-  std::vector<bool> awaited_;  // as in ReadCounts
+  // These flags mark the blocks whose failed read must be counted in the hit statistics
+  // (ReadCounts).
+  std::vector<bool> awaited_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
   bool held_ = true;
@@ -247,7 +252,7 @@ class Grants {
   Grants(std::shared_ptr<Store> store, Transport& transport, std::shared_ptr<GrantBatch> batch)
       : store_(std::move(store)), transport_(transport), batch_(std::move(batch)) {}
   ~Grants() {
-    // A store that was closed before has given the slots back.
+    // Abort an unfinished put, unless closing the store has already freed its slots.
     if (getpid() == store_->pid() && !ended_ && !store_->closed()) end(0, false);
   }
   Grants(const Grants&) = delete;
@@ -255,7 +260,7 @@ class Grants {
 
   py::bytes statuses() const { return to_bytes(batch_->statuses); }
 
-  // kOk, kTimedOut or kCancelled for the whole range.
+  // Writes a byte range of every block, and returns a single Status for all of them.
   int write(const Buffers& buffers, uint64_t range_first, uint64_t range_bytes,
             int64_t timeout_ns) {
     const Store::Call call(*store_);
@@ -314,17 +319,17 @@ class Grants {
   }
 
   const std::shared_ptr<Store> store_;
-  Transport& transport_;  // It has made the grants, and lives as long as the store is open.
+  Transport& transport_;  // This transport made the grants, and lives while the store is open.
   const std::shared_ptr<GrantBatch> batch_;
-  // Guarded by the interpreter's lock.
+  // The GIL guards the fields below.
   unsigned num_writing_ = 0;
   bool ended_ = false;
 };
 
-// ---- made by the store -------------------------------------------------------------------------
+// ---- creating leases and grants -----------------------------------------------------------------
 
-// Returns new leases or grants with the transport that has made them. Only that one can end them,
-// also if a master answers for the first time meanwhile.
+// Returns new leases or grants together with the transport that made them. Only that transport can
+// end them, and the store may switch to another when a master first answers.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.gives_up_lock(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
@@ -363,7 +368,7 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const auto opened =
       open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
   Transport& transport = *opened.first;
-  // The grants abort the put if the wait raises.
+  // Grants is created before the wait, so that its destructor aborts the put if the wait raises.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
   without_gil_if(store->gives_up_lock(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });
