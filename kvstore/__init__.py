@@ -10,11 +10,12 @@
         ...                                          # compute the others, kv[held:]
         store.put(keys, kv[held:], skip_blocks=held)
 
-`kvstore.connect(address, spec)` is the same store in a process of its own, a `kvstore node`.
+`kvstore.connect(address, spec)` offers the same calls on a `kvstore node` or a cluster.
 
-What holds, always: a read returns exactly what was put under the key, or says why not. A key enters
-the table by commit only. Memory under a lease is not reused. Every wait for a node or a disk
-has a deadline. `store.audit()` checks the accounts. docs/python-reference.md has every name.
+A read returns exactly what was put under the key, or reports why it cannot. A block becomes visible
+only when it is committed. Leased memory is not reused. Every wait for a node or a disk has a
+deadline. `store.audit()` checks the store's bookkeeping. docs/python-reference.md lists the whole
+API.
 """
 
 import importlib.util
@@ -22,7 +23,8 @@ import importlib.util
 try:
     from kvstore import _core
 except ImportError as error:
-    if importlib.util.find_spec("kvstore._core") is not None:  # it is there, but does not load
+    # If the extension exists but fails to load, the original error is the useful one.
+    if importlib.util.find_spec("kvstore._core") is not None:
         raise
     raise ImportError(
         f"{__path__[0]} is kvstore's source tree without its built extension: run from another "

@@ -4,7 +4,7 @@ import sys
 
 try:
     from kvstore.cli.main import main
-except KeyboardInterrupt:  # modules take a while to load
+except KeyboardInterrupt:  # Imports are slow enough for Ctrl-C to arrive here.
     sys.exit(130)
 
 if __name__ == "__main__":

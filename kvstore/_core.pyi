@@ -1,4 +1,4 @@
-# The native core: arguments converted, outcomes as bytes. Use it through `kvstore`.
+# These stubs describe the C++ extension (cpp/python/), which users reach through `kvstore`.
 
 import builtins
 from collections.abc import Callable, Sequence
@@ -7,21 +7,21 @@ from typing import Any, TypeAlias, TypedDict, overload
 import numpy as np
 import numpy.typing as npt
 
-# Blocks, and in a cluster how many by node. None: nobody could be asked.
+# A match is (blocks, blocks by node, blocks on SSD), or None if no server answered.
 Matched: TypeAlias = tuple[int, dict[str, int], int] | None
 Buffer: TypeAlias = bytes | memoryview | npt.NDArray[Any]
 
 __version__: str
-BATCH_BLOCKS_MAX: int  # blocks in one call
+BATCH_BLOCKS_MAX: int  # One call takes at most this many blocks.
 FRAME_BYTES: int
 
-def timing_s(name: str) -> float: ...  # a wait of cpp/values/timing.h
-def set_timing_s(name: str, seconds: float) -> None: ...  # for tests
+def timing_s(name: str) -> float: ...  # Returns a timeout from cpp/values/timing.h.
+def set_timing_s(name: str, seconds: float) -> None: ...  # Only tests change timeouts.
 def slots_in(frames: int, block_bytes: int) -> int: ...
 def frames_for(slots: int, block_bytes: int) -> int: ...
 def crc32c(data: Buffer, crc: int = 0) -> int: ...
 def crc32c_path() -> str: ...
-def copy_loop() -> str: ...  # "streaming", "cached" or "avx512"
+def copy_loop() -> str: ...  # Returns "streaming", "cached" or "avx512".
 def sha256(data: bytes) -> bytes: ...
 def sha256_path() -> str: ...
 def chain_keys(
@@ -37,7 +37,7 @@ def text_keys(root: bytes, names: list[Any], rank: int, world_size: int) -> byte
 def pack_tokens(tokens: Sequence[Any]) -> bytes: ...
 def pack_ids(ids: Sequence[Any]) -> bytes: ...
 
-class Buffers:  # Memories of a call's blocks, and the hold on the objects they lie in.
+class Buffers:  # Buffers describes the memory of a call's blocks, and keeps its owners alive.
     num_blocks: int
     def __init__(
         self,
@@ -52,25 +52,29 @@ class Buffers:  # Memories of a call's blocks, and the hold on the objects they 
     def overlaps(self, other: Buffers) -> bool: ...
     def release(self) -> None: ...
 
-# GPUs' names, the driver's version (1000 * major + 10 * minor), and why there are none.
 def gpu_bus_ids() -> list[str]: ...
-def local_addresses() -> list[tuple[str, str]]: ...  # a NIC and an IP address
+def local_addresses() -> list[tuple[str, str]]: ...  # Returns (NIC, IP address) pairs.
 
-# This host's physical NICs in groups, from the nearest to that GPU on, with what makes them near.
+# Groups this host's physical NICs by their distance from the GPU, nearest first.
 def nics_near(gpu: str, root: str = "") -> list[tuple[str, list[str]]]: ...
+
+# Returns the GPUs' names, the driver version (1000 * major + 10 * minor), and any error.
 def devices() -> tuple[list[str], int, str]: ...
 
-# A GPU's self-test says why "kernel", "batches" and "pins" are off, or "". Raises DeviceFailed.
+# Runs a GPU's self-test, and raises DeviceFailed if the GPU is unusable.
+# The result maps "kernel", "batches" and "pins" to the reason that feature is off, or to "".
 def test_device(number: int) -> dict[str, str]: ...
-def checking_threads(gpus: int, root: str) -> int: ...  # for each GPU, by default
 
-PIN_BUDGET_BYTES: int  # of each GPU's memory
+# Returns the default number of checksum threads per GPU.
+def checking_threads(gpus: int, root: str) -> int: ...
 
-# The bytes of the pools that this process's GPUs use, those pinned, and their cost in GPU memory.
+PIN_BUDGET_BYTES: int  # Pinning pools may use up this much of each GPU's memory.
+
+# Returns the bytes of the pools that GPUs use, the bytes pinned, and their cost in GPU memory.
 def pin_totals() -> tuple[int, int, int]: ...
 def is_pinning() -> bool: ...
 
-class Pages:  # An engine's paged KV memory.
+class Pages:  # Pages describes an engine's paged KV cache.
     num_pages: int
     on_gpu: bool
     def __init__(
@@ -84,15 +88,16 @@ class Pages:  # An engine's paged KV memory.
 
 POLICIES: tuple[str, ...]
 
-class PolicyCache:  # A table without bytes: a node's policy over a node's uses.
+class PolicyCache:  # PolicyCache simulates a node's eviction policy without storing any bytes.
     def __init__(self, policy: str, capacity: int, ssd_share: float = 0) -> None: ...
-    # A request with this chain: leading blocks that were held, and who was evicted after it.
+    # Simulates one request, and returns the length of its cached prefix and the evicted blocks.
     def use(self, names: Sequence[int], time_ms: int = 0) -> tuple[int, list[int]]: ...
 
-NODE_DEFAULTS: dict[str, Any]  # The options of cpp/node/options.h, by name.
+NODE_DEFAULTS: dict[str, Any]  # The dict has the default of each option in cpp/node/options.h.
 
-class HostMemory(TypedDict):  # What this process can have, in bytes.
-    available: int  # the lesser of the next two, each of which is 2**64 - 1 if it is not known
+class HostMemory(TypedDict):  # HostMemory gives the memory available to this process, in bytes.
+    # `available` is the smaller of the next two fields, each of which is 2**64 - 1 if unknown.
+    available: int
     of_machine: int
     of_cgroup: int
     words: str
@@ -101,128 +106,151 @@ class HostMemory(TypedDict):  # What this process can have, in bytes.
     lockable: int
     sockets: list[int]
 
-def usable_cpus(root: str) -> int: ...  # by affinity and quota
-def default_threads(cpus: int, disks: int) -> tuple[int, int]: ...  # for I/O, and for the SSD
-def host_memory(root: str = "") -> HostMemory: ...
-def take_notices() -> list[tuple[str, str]]: ...  # level and text
-def note_engine_work() -> None: ...  # Pinning pauses for a second after it.
+def usable_cpus(root: str) -> int: ...  # The count respects CPU affinity and the cgroup's quota.
 
-class Node:  # The memory, its table and its threads.
-    # The options are those of NODE_DEFAULTS.
+# Returns a server's default numbers of I/O threads and SSD threads.
+def default_threads(cpus: int, disks: int) -> tuple[int, int]: ...
+def host_memory(root: str = "") -> HostMemory: ...
+def take_notices() -> list[tuple[str, str]]: ...  # Returns pending log messages as (level, text).
+def note_engine_work() -> None: ...  # Pauses pinning for a second, so it cannot stall the engine.
+
+class Node:  # A Node owns a memory pool, its block table and its threads.
+    # NODE_DEFAULTS lists the valid options.
     def __init__(
         self, claim_pool: Callable[[], list[int]] | None = None, **options: object
     ) -> None: ...
-    def describe(self, digest: bytes, record: bytes) -> None: ...  # a namespace
+    # Registers a namespace's record for the hit statistics.
+    def describe(self, digest: bytes, record: bytes) -> None: ...
     def pages(self) -> str: ...
     def numa(self) -> str: ...
     def num_lookups(self) -> int: ...
-    def failure(self) -> str: ...  # why a pool that does not grow has not reached its size
-    # A pool that outlives its process (kvstore/node/holders.py).
-    def inherit(self) -> None: ...  # It comes after the journals are restored.
-    def begin_keeping_pool(self) -> None: ...  # It comes before the server stops.
-    def write_manifest(self) -> tuple[int, int]: ...  # descriptors of the pool and of its manifest
-    # The SSD tier's journal (kvstore/journal.py): changes have a key, and a value or None.
-    def ssd_folders(self) -> list[str]: ...  # by disk
-    def dead_disks(self) -> list[str]: ...  # If all have failed, the node has no SSD tier.
-    def ssd_missing(self) -> list[str]: ...  # why each other folder could not be opened
+    def failure(self) -> str: ...  # Returns why a fixed-size pool could not be fully populated.
+    # The next three methods implement a warm restart (kvstore/node/holders.py).
+    def inherit(self) -> None: ...  # Call this after the journals are restored.
+    def begin_keeping_pool(self) -> None: ...  # Call this before the server stops.
+    # Returns the file descriptors of the pool and its manifest.
+    def write_manifest(self) -> tuple[int, int]: ...
+    # The following methods serve the SSD tier's journal (kvstore/journal.py).
+    def ssd_folders(self) -> list[str]: ...  # Returns the folder of each open disk.
+    # Returns the disks' errors if all have failed, which leaves the node without an SSD tier.
+    def dead_disks(self) -> list[str]: ...
+    def ssd_missing(self) -> list[str]: ...  # Returns the error of each folder that failed to open.
     def ssd_journal_batch(
         self, disk: int, timeout_ns: int
     ) -> tuple[int, list[tuple[bytes, bytes | None]]]: ...
-    def ssd_words(self, disk: int, timeout_ns: int) -> list[str]: ...  # for an operator
+    # Waits for a disk's log messages.
+    def ssd_words(self, disk: int, timeout_ns: int) -> list[str]: ...
     def ssd_journaled(self, disk: int, number: int) -> None: ...
-    # For each disk: the outcome, the disk whose journal has its regions, and their step.
+    # Returns (outcome, index of the journal to read, regions per group) for each disk.
     def ssd_begin_restore(
         self, heads: list[dict[bytes, bytes] | None]
     ) -> list[tuple[str, int | None, int]]: ...
     def ssd_restore(self, disk: int, lines: dict[bytes, memoryview]) -> None: ...
     def ssd_end_restore(self) -> None: ...
-    def ssd_save(self, timeout_ns: int) -> int: ...  # the pinned blocks that are lost
-    def ssd_hold_back(self) -> None: ...  # until the first report to a master is answered
-    def ssd_close(self) -> None: ...  # for good: another store may have the folders
+    # Saves blocks from DRAM to the SSD, and returns how many pinned blocks could not be saved.
+    def ssd_save(self, timeout_ns: int) -> int: ...
+    def ssd_hold_back(self) -> None: ...  # Disables the SSD tier until a master answers a report.
+    def ssd_close(self) -> None: ...  # Closes the tier, so another store may open its folders.
     def ssd_wake(self) -> None: ...
-    def ssd_way(self) -> str: ...  # "io_uring" or "threads"
+    def ssd_way(self) -> str: ...  # Returns the I/O backend: "io_uring" or "threads".
 
-JournalChange: TypeAlias = tuple[bytes, bytes | None]  # key and value; none: it goes
-# In a region's table; of each block position, offset, key, namespace, version, length, text.
+JournalChange: TypeAlias = tuple[bytes, bytes | None]  # A value of None deletes the key.
+# A block in an SSD region is (position, offset, key, namespace, version, length, text).
 RegionBlock: TypeAlias = tuple[int, int, bytes, bytes, int, int, bytes]
 
-def read_region(table: bytes) -> tuple[int, list[RegionBlock]] | None: ...  # first its life
+# Returns an SSD region's generation and blocks, or None if its table cannot be decoded.
+def read_region(table: bytes) -> tuple[int, list[RegionBlock]] | None: ...
 
-Change: TypeAlias = tuple[int, bool, bytes, bytes]  # node, has it gone, keys, held: one byte a key
+# An index change is (node, whether the node has left, keys, one tier byte per key).
+Change: TypeAlias = tuple[int, bool, bytes, bytes]
 INDEX_TABLES: int
 
-class Follower:  # Of the index's changes.
-    def take(self) -> list[Change] | None: ...  # None: begin anew, with what is listed
+class Follower:  # A Follower receives the changes to the master's index.
+    # None means that the caller must list the index again.
+    def take(self) -> list[Change] | None: ...
 
-class Master:  # Keys stand one behind the other, 32 bytes each.
+class Master:  # Master takes keys as concatenated bytes, 32 per key.
     def __init__(
         self, seed: int, suspect_ns: int = ..., repair_ns: int = ..., strike_off_ns: int = ...
     ) -> None: ...
-    def join(self, epoch: int, address: str, host: str, capacity_bytes: int) -> int: ...  # a number
+    # Adds a node, and returns its number.
+    def join(self, epoch: int, address: str, host: str, capacity_bytes: int) -> int: ...
     def forget(self, number: int) -> None: ...
+    # Runs periodic work, and returns the number and address of each member that has expired.
     def tick(
         self,
-    ) -> list[tuple[int, str]]: ...  # the number and address of each that is struck off
-    def members(self) -> list[dict[str, Any]]: ...  # (kvstore/master/cluster.py)
-    def complaints(self) -> tuple[list[int], list[int], int]: ...  # as wire::Complaints
+    ) -> list[tuple[int, str]]: ...
+    def members(self) -> list[dict[str, Any]]: ...  # kvstore/master/cluster.py reads these dicts.
+    # Returns (epochs of unreachable nodes, epochs of nodes that block removals, failed removals).
+    def complaints(self) -> tuple[list[int], list[int], int]: ...
     def failed_removals(self) -> int: ...
     def member_changes(self) -> int: ...
     def place(self, key: bytes, replicas: int, host: str) -> list[int]: ...
-    def on_counts(self, node: int, used_bytes: int, blocks: int) -> bool: ...  # False: a stranger
-    # A stripe's changes: 0 taken, 1 a stranger's, 2 it was never told whole.
+    # Records a node's usage, or returns False if the node is unknown.
+    def on_counts(self, node: int, used_bytes: int, blocks: int) -> bool: ...
+    # Returns 0 on success, 1 for an unknown node, or 2 if the node must first resync the stripe.
     def on_stripe(self, node: int, stripe: int, whole: bool, keys: bytes, held: bytes) -> int: ...
-    def match(self, keys: bytes) -> list[tuple[int, int]]: ...  # node, leading blocks
-    def locate(self, keys: bytes) -> list[tuple[list[int], int]]: ...  # the last so many on a disk
-    def matched(self) -> tuple[int, int]: ...  # blocks asked for by matches, and found
-    def replicate(self, keys: bytes, node: str, replicas: int) -> tuple[int, str]: ...  # or why not
-    def settled(self) -> bool: ...  # it knows what every node holds
+    # Returns (node, prefix length) pairs.
+    def match(self, keys: bytes) -> list[tuple[int, int]]: ...
+    # Returns (nodes, n) for each key, where the last n nodes hold the block on SSD.
+    def locate(self, keys: bytes) -> list[tuple[list[int], int]]: ...
+    # Returns the blocks that matches requested and found.
+    def matched(self) -> tuple[int, int]: ...
+    # Returns the number of copies ordered, and the reason if the request was refused.
+    def replicate(self, keys: bytes, node: str, replicas: int) -> tuple[int, str]: ...
+    def settled(self) -> bool: ...  # Returns whether the index covers every node's blocks.
     def follow(self) -> Follower: ...
-    def list_table(self, table: int) -> list[Change]: ...  # one of INDEX_TABLES
-    # Id, record (empty: unknown), version; the nodes that know it, those that are behind.
+    def list_table(self, table: int) -> list[Change]: ...  # `table` must be below INDEX_TABLES.
+    # Each namespace is (id, record or b"", version, nodes that know it, nodes that are behind).
     def namespaces(self) -> list[tuple[bytes, bytes, int, list[int], list[int]]]: ...
-    # Tenants. A use is a namespace's id, tenant, model and counts.
-    # With `own`, the matches are only those that this master has answered.
+    # Returns (id, tenant, model, usage counters) for each namespace.
+    # With `own`, the match counts exclude those of other masters.
     def uses(self, own: bool = False) -> list[tuple[bytes, bytes, bytes, dict[str, int]]]: ...
-    # Revocations: the generation of each tenant's token. None are known from await to merge.
+    # Marks the token revocations as unknown until merge_revocations() is called.
     def await_revocations(self) -> None: ...
     def merge_revocations(self, generations: dict[str, int]) -> None: ...
-    def revocations(self) -> tuple[int, dict[str, int]]: ...  # It counts their changes, too.
+    # Returns a change counter and the generation of each tenant's token.
+    def revocations(self) -> tuple[int, dict[str, int]]: ...
     def generation(self, tenant: str) -> int | None: ...
     def set_quotas(self, quotas: dict[str, tuple[int | None, ...]]) -> None: ...
-    # A call is its name, the caller's tenant and namespace, and its request.
     def calls_fd(self) -> int: ...
+    # Each pending call is (id, caller's tenant, caller's namespace, request).
     def take_calls(self) -> list[tuple[int, bytes, bytes, bytes | int]]: ...
     def answer_call(self, name: int, answer: str | int) -> None: ...
-    # What is stored, and who leads.
     def version(self, digest: bytes) -> int: ...
     def raise_version(self, digest: bytes, version: int) -> None: ...
     def changed_versions(self, seen: int) -> tuple[int, dict[bytes, int]]: ...
     def set_leadership(self, term: int, leads_until: int, knows_versions_until: int) -> None: ...
-    def leadership(self) -> tuple[int, bool, bool]: ...  # term, leads, knows versions
+    # Returns (term, whether this master leads, whether its namespace versions are current).
+    def leadership(self) -> tuple[int, bool, bool]: ...
     def note_awake(self) -> None: ...
-    # The stored members, and the removals that they have missed (cpp/master/member_records.h).
+    # The next methods persist the membership and missed removals (cpp/master/member_records.h).
     def await_membership(self) -> None: ...
     def membership_fd(self) -> int: ...
-    def take_membership_writes(self) -> tuple[int, dict[str, bytes | None]]: ...  # with a ticket
+    # Returns a ticket for on_membership_read(), and the values to store.
+    def take_membership_writes(self) -> tuple[int, dict[str, bytes | None]]: ...
     def on_membership_read(
         self, ticket: int, stored: dict[str, bytes], rewound: bool
     ) -> list[str]: ...
     def on_membership_failure(self, error: str) -> None: ...
     def set_behind(self, behind: bool) -> None: ...
-    def usage(self) -> tuple[int, int]: ...  # keys, bytes
+    def usage(self) -> tuple[int, int]: ...  # Returns the index's size in keys and in bytes.
 
-# A cluster as its master sees it: nodes, and sums of its own.
+# Returns the status of each node, and the cluster's totals.
 def nodes_at(
     servers: str, token: bytes, timeout_ns: int
 ) -> tuple[list[dict[str, Any]], dict[str, int]]: ...
-def place(  # The nodes' indices, best first. A node is (epoch, capacity_bytes, host, suspect).
+
+# Returns the indices of `nodes`, with the best place for the key first.
+# A node is (epoch, capacity_bytes, host, suspect).
+def place(
     key: bytes,
     nodes: list[tuple[int, int, str, bool]],
     host: str,
-    loads: list[tuple[float, int] | None] = ...,  # eviction age in seconds, free bytes
+    loads: list[tuple[float, int] | None] = ...,  # A load is (eviction age in seconds, free bytes).
 ) -> list[int]: ...
 
-# The stage, and the blocks that were moved, that are left, and that only this node holds.
+# A drain's progress is (stage, blocks moved, blocks left, blocks that only this node holds).
 DrainProgress: TypeAlias = tuple[str, int, int, int]
 
 def drain_at(node: str, token: bytes, action: str, timeout_ns: int) -> DrainProgress: ...
@@ -236,38 +264,38 @@ def run_upsert(io: object, num_items: int, timeout_ns: int) -> list[int]: ...
 TENANTS_MAX: int
 
 def call_master(master: str, token: bytes, request: str, timeout_ns: int) -> bytes: ...
-def sessions_at(  # It also says whether these are all.
+def sessions_at(  # Returns a server's sessions, and whether the list is complete.
     server: str, token: bytes, timeout_ns: int
 ) -> tuple[list[dict[str, Any]], bool]: ...
 
 CAUSES: tuple[str, ...]
 UNREAD_CAUSES: tuple[str, ...]
-# Namespaces, curve, period, the policy in force and its gain.
+# Hit statistics are (namespaces, curve, period in seconds, active policy, gain over LRU).
 _Demand: TypeAlias = tuple[list[Any], tuple[Any, ...], float, str, float]
 
-class DemandLink:  # A tool's connection to a node or a master.
+class DemandLink:  # A tool reads hit statistics from a node or master through a DemandLink.
     def __init__(self, server: str, token: bytes, timeout_ns: int) -> None: ...
     def wire_version(self) -> int: ...
     def epoch(self) -> int: ...
     def demand(self) -> _Demand: ...
-    # The matches since the last call (time, namespace, 8 bytes a key), and how many were lost.
+    # Returns the new matches as (time, namespace, 8 bytes per key), and how many were dropped.
     def record(self) -> tuple[list[tuple[float, bytes, bytes]], int]: ...
 
 def cluster_demand(master: Master, own: bool) -> _Demand: ...
 def tenant_token(token: bytes, tenant: str, generation: int = 0) -> bytes: ...
-def tenant_in(token: bytes) -> bytes: ...  # empty for a cluster's token
+def tenant_in(token: bytes) -> bytes: ...  # Returns b"" for a cluster token.
 
-class Token:  # A secret that can be rotated; a server accepts `also` too.
+class Token:  # A Token is a secret that can be rotated; a server accepts both `current` and `also`.
     def __init__(self, current: bytes, also: bytes | None = None) -> None: ...
     def set(self, current: bytes, also: bytes | None = None) -> None: ...
 
-class SaltedNamespace:  # What a client says in place of a record with a secret salt.
+class SaltedNamespace:  # SaltedNamespace identifies a namespace without revealing its secret salt.
     def __init__(self, digest: bytes, public_record: bytes, may_send_salt: bool) -> None: ...
-    def salt_sent(self) -> bool: ...  # to a peer of wire 1
+    def salt_sent(self) -> bool: ...  # Returns whether a peer of wire version 1 got the salt.
 
 LATENCY_BOUNDS_NS: list[int]
 
-class Server:  # Serves a node, or a master's directory, to other processes.
+class Server:  # A Server exposes a node or a master to other processes.
     @overload
     def __init__(
         self, master: Master, *, listen: list[str], token: Token, connections_max: int = ...
@@ -283,12 +311,13 @@ class Server:  # Serves a node, or a master's directory, to other processes.
         io_threads: int,
         connections_max: int,
         ucx: bool = False,
-        hello_ns: int = 0,  # until both sides are known; 0: 5 s
-        stall_ns: int = 0,  # without progress, in the middle of a message; 0: 30 s
-        in_cluster: bool = False,  # Tenants' tokens wait for a master's revocations.
+        hello_ns: int = 0,  # The handshake times out after this long; 0 means 5 s.
+        stall_ns: int = 0,  # A stalled message times out after this long; 0 means 30 s.
+        # In a cluster, tenant tokens are accepted only after a master has sent the revocations.
+        in_cluster: bool = False,
         advertise: str = "",
     ) -> None: ...
-    # These four are a node's.
+    # The next four methods apply only to a node's server.
     def set_disks_full(self, count: int) -> None: ...
     def report_to(
         self,
@@ -299,22 +328,25 @@ class Server:  # Serves a node, or a master's directory, to other processes.
         hot_fraction: float = 0.0,
     ) -> None: ...
     def drain(self, timeout_ns: int) -> DrainProgress: ...
-    def why_unready(self) -> str: ...  # of a node in a cluster
-    def outdated_disks(self) -> list[int]: ...  # as indices in Node.ssd_folders()
+    def why_unready(self) -> str: ...  # Returns why a cluster's node is not ready, or "".
+    def outdated_disks(self) -> list[int]: ...  # Returns indices into Node.ssd_folders().
     def masters_up(self) -> int: ...
-    def look_again(self) -> None: ...  # A request that waits may have its answer now.
+    def look_again(self) -> None: ...  # Makes the server recheck its waiting requests.
     def pool_state(self) -> dict[str, Any]: ...
-    def addresses(self) -> list[str]: ...  # as bound
-    def epoch(self) -> int: ...  # random, of this start
-    def event_fd(self) -> int: ...  # readable while events wait
-    def take_events(self) -> list[tuple[str, str, dict[str, str]]]: ...  # level, event, fields
+    def addresses(self) -> list[str]: ...  # Returns the addresses that were actually bound.
+    def epoch(self) -> int: ...  # The epoch is chosen at random on each start.
+    def event_fd(self) -> int: ...  # The descriptor is readable while log events are pending.
+    # Returns the pending log events as (level, event, fields).
+    def take_events(self) -> list[tuple[str, str, dict[str, str]]]: ...
     def counts(self) -> dict[str, int]: ...
-    def paths(self) -> dict[str, dict[str, int]]: ...  # of a node with several, by address
-    def latencies(self) -> dict[str, tuple[list[int], float]]: ...  # by kind: buckets, seconds
-    def stop(self, timeout_ns: int) -> bool: ...  # whether all ended in time
+    # Returns the counters of each network path, if the node has several.
+    def paths(self) -> dict[str, dict[str, int]]: ...
+    # Returns (bucket counts, sum in seconds) for each kind of request.
+    def latencies(self) -> dict[str, tuple[list[int], float]]: ...
+    def stop(self, timeout_ns: int) -> bool: ...  # Returns whether all requests finished in time.
 
-def look_for_ucx_at(path: str) -> None: ...  # if the system has no UCX
-def ucx_version() -> tuple[str, str]: ...  # or why there is none
+def look_for_ucx_at(path: str) -> None: ...  # Names an alternative to the system's UCX library.
+def ucx_version() -> tuple[str, str]: ...  # Returns (version, ""), or ("", error) without UCX.
 def connect(
     address: str,
     token: Token,
@@ -328,11 +360,11 @@ def connect(
     wait: bool,
     replicas: int,
     salted: SaltedNamespace | None,
-    local: bool = False,  # the placement
+    local: bool = False,  # True selects placement="local".
     nics: list[str] = ...,
 ) -> Store: ...
 
-class Leases:  # Blocks under lease.
+class Leases:
     def lengths(self) -> list[int]: ...
     def read(
         self,
@@ -341,15 +373,15 @@ class Leases:  # Blocks under lease.
         range_first: int,
         range_bytes: int,
         timeout_ns: int,
-        count: int | None = None,  # Only so many of the targets are filled.
-    ) -> tuple[bytes, bytes]: ...  # statuses, byte counts as uint64
+        count: int | None = None,  # At most this many targets are filled.
+    ) -> tuple[bytes, bytes]: ...  # Returns the statuses, and the byte counts as uint64.
     def views(self) -> list[list[memoryview]]: ...
     def verify(self) -> bytes: ...
     def ticket(self) -> bytes: ...
     def release(self) -> bool: ...
     def num_exported(self) -> int: ...
 
-class Grants:  # A put in parts.
+class Grants:  # Grants holds the reserved slots of a put that is written in parts.
     def statuses(self) -> bytes: ...
     def write(
         self, buffers: Buffers, range_first: int, range_bytes: int, timeout_ns: int
@@ -357,25 +389,27 @@ class Grants:  # A put in parts.
     def commit(self) -> tuple[bytes, bool, str, bool, int]: ...
     def abort(self) -> None: ...
 
-class Transfer:  # A background call.
+class Transfer:  # A Transfer is a call that runs in the background.
     id: int
     done: bool
-    elapsed_ns: int  # from its submission to its end, or until now
+    elapsed_ns: int  # The time runs from submission to completion, or until now.
     matched: Matched
-    groups: tuple[list[bytearray], int] | None  # each group's writers as uint16, and blocks on SSD
-    held: bytes | None  # of exists_async: one byte a key; None if nobody could be asked
+    # A group match gives each block's tensor-parallel size (uint16) by group, and the SSD hits.
+    groups: tuple[list[bytearray], int] | None
+    held: bytes | None  # exists_async gives one byte per key, or None if no server answered.
+    # Returns (statuses, parent_held, message, visible, replicas).
     def put_result(
         self,
-    ) -> tuple[
-        bytes, bool, str, bool, int
-    ]: ...  # statuses, parent held, message, visible, replicas
+    ) -> tuple[bytes, bool, str, bool, int]: ...
     def get_result(self, buffers: Buffers) -> tuple[bytes, bytes]: ...
 
-class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is the current one.
+# A Store serves one namespace; `keys` is n * 32 bytes, and version 0 means the current version.
+class Store:
     def __init__(self, node: Node, digest: bytes, part_bytes: int) -> None: ...
     def close(self) -> None: ...
     def node(self) -> Node: ...
-    def watch(self, keys: Any) -> tuple[bytes, bytes, bool]: ...  # tiers, changed keys, resync
+    # Returns (tiers, changed keys, whether changes were lost).
+    def watch(self, keys: Any) -> tuple[bytes, bytes, bool]: ...
     def count_lookup(self, keys: Buffer, codes: bytes, chain: bool, were_read: bool) -> None: ...
     def name_prompt(self, keys: Buffer, skip: int, extends: bool, needs_tail: bool) -> None: ...
     def count_prompts(self, engine: int, loaded: int, computed: int) -> None: ...
@@ -385,9 +419,10 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         self, keys: Any, ranks: int
     ) -> tuple[int, int, int, int, float | None, float, bool]: ...
     def demand(self) -> _Demand: ...
-    def transport(self) -> str: ...  # "local", "shm", "tcp" or "none yet"
+    # Returns "local", "shm", "tcp", "ucx", "cluster" or "none yet".
+    def transport(self) -> str: ...
     def paths(self) -> list[tuple[str, str, str, str, str, int, int, int]]: ...
-    def reason(self) -> str: ...  # that it is not shm
+    def reason(self) -> str: ...  # Returns why the transport is not shared memory.
     def version(self) -> int: ...
     def put(
         self,
@@ -418,7 +453,8 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         node: str,
     ) -> Grants: ...
     def remove(self, keys: Buffer) -> int: ...
-    # The steps of an upsert (cpp/client/all_nodes.h). A single node has no look.
+    # The next six methods are the steps of an upsert (cpp/client/all_nodes.h).
+    # look_at_nodes() returns None unless the store is a cluster.
     def look_at_nodes(self, keys: Buffer) -> tuple[tuple[bool, bool, bool, bool], int] | None: ...
     def check_nodes(self) -> None: ...
     def check_lengths(self, buffers: Buffers) -> None: ...
@@ -431,7 +467,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
     def pin(self, keys: Buffer, keep: bool) -> int: ...
     def unpin(self, keys: Buffer) -> int: ...
     def pin_for(self, keys: Buffer, ttl_ns: int, soft: bool) -> int: ...
-    def unpin_own(self, keys: Buffer) -> int: ...  # It never ends a kept pin.
+    def unpin_own(self, keys: Buffer) -> int: ...  # This call never ends a persistent pin.
     def prefetch_later(self, keys: Buffer) -> int: ...
     def prefetch(self, keys: Buffer) -> int: ...
     def clear(self) -> int: ...
@@ -451,7 +487,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         timeout_ns: int,
         owner: object,
         idle_timeout: bool = False,  # The timeout counts from the store's last progress.
-        node: str = "",  # Of a cluster; it is asked first.
+        node: str = "",  # In a cluster, the put tries this node first.
     ) -> Transfer: ...
     def get_async(
         self,
@@ -459,7 +495,7 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
         buffers: Buffers,
         timeout_ns: int,
         owner: object,
-        # (first, bytes, stride): only these bytes of each whole stride of a block, packed.
+        # With (first, bytes, stride), only that range of each stride is read, packed together.
         strided: tuple[int, int, int] | None = None,
         idle_timeout: bool = False,
     ) -> Transfer: ...
@@ -467,15 +503,17 @@ class Store:  # One namespace's store. `keys`: n * 32 bytes; a version of 0 is t
     def match_groups_async(
         self,
         keys: Buffer,
-        groups: Sequence[tuple[bytes, int, int, Sequence[int], int]],  # as wire::Group
+        # Each tuple holds the fields of a wire::Group.
+        groups: Sequence[tuple[bytes, int, int, Sequence[int], int]],
         counted: bool,
         gaps: bool,
         owner: object,
     ) -> Transfer: ...
     def exists_async(self, keys: Buffer, owner: object) -> Transfer: ...
-    def drain(self) -> builtins.list[Any]: ...  # owners
+    def drain(self) -> builtins.list[Any]: ...  # Returns the `owner` of each finished transfer.
     def wait(self, transfer: Transfer, timeout_ns: int) -> bool: ...
-    def hurry(self, transfer: Transfer) -> None: ...  # A save then goes first, as if waited for.
+    # Raises a save's priority, as if a thread were waiting for it.
+    def hurry(self, transfer: Transfer) -> None: ...
     def cancel(self, transfer: Transfer) -> None: ...
     def abandon(self, transfer: Transfer) -> None: ...
     def event_fd(self) -> int: ...

@@ -1,6 +1,6 @@
-"""How a call's arguments become keys and block memories, and what is said where they cannot.
+"""Validates a call's arguments, and converts them to keys and descriptions of block memory.
 
-Nothing is kept here: values in, values out. Threads: any.
+The functions keep no state, and are thread-safe.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from kvstore.spec import DTYPE_BYTES, BlockSpec
 from kvstore.types import KEY_BYTES, BlockKey
 
 KeysLike: TypeAlias = Keys | npt.NDArray[np.uint8] | Sequence[BlockKey] | Sequence[str | bytes]
-"""Keys of the store's namespace, a sequence of single ones (`keys[i]`), an (n, 32) uint8 array of
-them, or names: str or bytes of 1 to 512 bytes. Only Keys are known by spec and version."""
+"""A call accepts `Keys`, a sequence of `BlockKey`, an (n, 32) uint8 array, or a sequence of names
+(str or bytes of 1 to 512 bytes). Only `Keys` are checked against the namespace and its version.
+"""
 
 _NO_TEXTS: list[str | bytes] = []
 _TOKEN_IDS = "token ids? make keys of them first: store.keys(ids)"
@@ -31,7 +32,9 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """(n, 32) array, version (0: the current one), and texts if the keys are names."""
+    """Returns the keys as an (n, 32) array, their namespace version (0 for the current one), and
+    the original names if the keys were given as names.
+    """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):
             raise SpecMismatch(
@@ -76,7 +79,7 @@ def _listed(keys: Any) -> list[Any]:
 
 
 def check_skip(skip_blocks: int, count: int) -> int:
-    """How many leading keys have no block. Raises InvalidArgument."""
+    """Returns `skip_blocks` as an int. Raises InvalidArgument unless it is from 0 to `count`."""
     skip_blocks = as_int(skip_blocks)
     if isinstance(skip_blocks, bool) or not isinstance(skip_blocks, int):
         raise InvalidArgument(f"skip_blocks={skip_blocks!r} is no int")
@@ -86,7 +89,7 @@ def check_skip(skip_blocks: int, count: int) -> int:
 
 
 def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
-    """Bytes of a block: the spec's, or those given where it leaves them open."""
+    """Returns the block size in bytes: the spec's, or `block_bytes` if the spec has none."""
     fixed, block_bytes = spec.block_bytes, as_int(block_bytes)
     if block_bytes is None:
         if fixed is None:
@@ -100,7 +103,9 @@ def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
 
 
 def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core.Buffers:
-    """Memory of the `count` blocks to put."""
+    """Describes the memory of a put's blocks. If too few are given, the error suggests
+    `skip_blocks`.
+    """
     try:
         return buffers_of(spec, blocks, count, writable=False)
     except InvalidArgument as error:
@@ -112,7 +117,7 @@ def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core
 
 
 def buffers_of(spec: BlockSpec, blocks: Any, count: int, *, writable: bool) -> _core.Buffers:
-    """Memory of `count` whole blocks, to be read into if `writable`."""
+    """Describes the memory of `count` whole blocks. Pass `writable=True` for a get's targets."""
     if count == 0 and hasattr(blocks, "__len__") and len(blocks) == 0:
         blocks = ()
     check_shape(spec, blocks)
@@ -128,9 +133,9 @@ def _too_few(message: str) -> bool:
 
 
 def check_shape(spec: BlockSpec, blocks: Any) -> None:
-    """Raises SpecMismatch where an array has an axis for each of a block's, but of other lengths.
+    """Raises SpecMismatch if a block has as many axes as the spec's shape, but different lengths.
 
-    Arrays with fewer axes are free; the last axis may count bytes instead of elements.
+    Arrays with fewer axes are not checked. The last axis may count bytes instead of elements.
     """
     expected = spec.block_shape
     if expected is None:
@@ -145,7 +150,7 @@ def check_shape(spec: BlockSpec, blocks: Any) -> None:
         shape = getattr(blocks, "shape", None)
         if shape is not None and shape[1:] != expected and len(shape) == len(expected) + 1:
             _compare(spec, tuple(shape), (shape[0], *expected))
-    except (TypeError, RuntimeError):  # of an object that has no plain shape: the core says why
+    except (TypeError, RuntimeError):  # The core reports objects that have no plain shape.
         return
 
 

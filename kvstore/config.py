@@ -1,4 +1,4 @@
-"""What a store can be told: every option with its unit, default and reason; checked once, here."""
+"""Defines and validates the options of `kvstore.open` and `kvstore.connect`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from kvstore._core import NODE_DEFAULTS
 from kvstore.errors import InvalidArgument
 from kvstore.text import encoding_of
 
-_UNITS = {"": 0, "b": 0, "kib": 10, "mib": 20, "gib": 30, "tib": 40, "pib": 50}  # powers of 2
+# Each size unit maps to its exponent of 2.
+_UNITS = {"": 0, "b": 0, "kib": 10, "mib": 20, "gib": 30, "tib": 40, "pib": 50}
 _DRAM_MIN = 1 << 20
 _DRAM_MAX = 1 << 50
 _SSD_MIN = 16 << 20
@@ -27,17 +28,18 @@ _THREADS_MAX = 256
 _TOKEN_BYTES_MAX = 4096
 _FILES_SPARE = 64
 _NUMA = re.compile(r"auto|local|[0-9]+(-[0-9]+)?(,[0-9]+(-[0-9]+)?)*")
-CONNECTIONS_MAX: Final = 64  # of one client to one node
+CONNECTIONS_MAX: Final = 64  # A client opens at most this many data connections to one node.
 REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
 HUGE_PAGES: Final = ("auto", "on", "off")
 POLICIES: Final = ("lru", "2q", "lfu", "adaptive")
-NODE_POLICY: Final = "adaptive"  # the default of `kvstore node` and of a private node
+# `kvstore node` and an engine's private node use this eviction policy by default.
+NODE_POLICY: Final = "adaptive"
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
 
 def show(value: object) -> str:
-    """A value as an error names it; never too long, whatever was given."""
+    """Formats a value for an error message, summarising it if it is very long."""
     if isinstance(value, int) and abs(value) >> 64:
         return f"an integer of {value.bit_length()} bits"
     text = repr(value)
@@ -45,26 +47,28 @@ def show(value: object) -> str:
 
 
 def as_int(value: Any) -> Any:
-    """An integer of NumPy or torch as Python's, which cannot overflow. Other values stay."""
+    """Converts a NumPy or torch integer to a Python int, which cannot overflow. Other values are
+    returned unchanged.
+    """
     if isinstance(value, int) or not hasattr(value, "__index__"):
         return value
     if getattr(value, "ndim", 0) or "bool" in str(getattr(value, "dtype", "")):
         return value
     try:
         return operator.index(value)
-    except TypeError:  # An array of floats has the method too.
+    except TypeError:  # Float arrays also define __index__, but it raises.
         return value
 
 
 def set_ints(options: Any) -> None:
-    """Applies `as_int` to the given fields of a frozen dataclass."""
+    """Applies `as_int` in place to every constructor field of a frozen dataclass."""
     for each in fields(options):
         if each.init:
             object.__setattr__(options, each.name, as_int(getattr(options, each.name)))
 
 
 def parse_bytes(value: int | str, name: str) -> int:
-    """Bytes of an int or of text such as "512MiB" or "4 GiB". Raises InvalidArgument."""
+    """Parses a size, given as an int or as text such as "512MiB". Raises InvalidArgument."""
     if isinstance(value, str):
         found = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value)
         unit = "" if found is None else found[2]
@@ -77,7 +81,8 @@ def parse_bytes(value: int | str, name: str) -> int:
         if found is None or found[2].lower() not in _UNITS:
             raise InvalidArgument(f'{name}={value!r} is no size; write "512MiB", "4GiB" or an int')
         amount = float(found[1]) * 2.0 ** _UNITS[found[2].lower()]
-        value = int(amount) if amount <= _DRAM_MAX else _DRAM_MAX + 1  # may be infinite
+        # The amount is capped because it may be infinite, which int() rejects.
+        value = int(amount) if amount <= _DRAM_MAX else _DRAM_MAX + 1
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f'{name}={value!r} is no size; write "512MiB", "4GiB" or an int')
     if not 1 <= value <= _DRAM_MAX:
@@ -86,7 +91,7 @@ def parse_bytes(value: int | str, name: str) -> int:
 
 
 def size_text(num_bytes: int) -> str:
-    """1536 → '1,536 B', 65536 → '64 KiB', 1.5e9 → '1.4 GiB'."""
+    """Formats a byte count for display, such as "64 KiB" or "1.4 GiB"."""
     size = float(num_bytes)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size < 1024 or unit == "GiB":
@@ -96,11 +101,11 @@ def size_text(num_bytes: int) -> str:
 
 
 def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
-    """Seconds, finite and positive (or zero, where that means something)."""
+    """Validates a duration in seconds: positive and at most a year. `zero` also allows 0."""
     value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise InvalidArgument(f"{name}={value!r} is no number of seconds")
-    # In this order: an int may be too long for a float, and not a number is in no range.
+    # Checking the range before float() rejects both NaN and ints too large for a float.
     if not 0 <= value <= _SECONDS_MAX or (value == 0 and not zero):
         least = "0" if zero else "more than 0"
         raise InvalidArgument(f"{name}={show(value)}; use {least} to {_SECONDS_MAX} seconds")
@@ -108,14 +113,14 @@ def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
 
 
 def check_count(value: int, name: str, least: int, most: int) -> int:
-    """An int of that range. Raises InvalidArgument."""
+    """Returns `value`. Raises InvalidArgument unless it is an int from `least` to `most`."""
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
         raise InvalidArgument(f"{name}={show(value)}; use an int from {least} to {most}")
     return value
 
 
 def split_address(text: str, name: str) -> tuple[str, int]:
-    """Host and port of "127.0.0.1:7400" or "[::1]:7400". Raises InvalidArgument."""
+    """Splits "127.0.0.1:7400" or "[::1]:7400" into host and port. Raises InvalidArgument."""
     found = re.fullmatch(r"(?:\[([^\[\]\s]+)\]|([^:\[\]\s/]+)):(\d{1,5})", text)
     if found is None or int(found[3]) > 65535:
         raise InvalidArgument(
@@ -125,7 +130,7 @@ def split_address(text: str, name: str) -> tuple[str, int]:
 
 
 def split_addresses(text: str, name: str) -> list[str]:
-    """The addresses of "HOST:PORT,HOST:PORT". Raises InvalidArgument."""
+    """Splits "HOST:PORT,HOST:PORT" into validated addresses. Raises InvalidArgument."""
     addresses = [address.lstrip(" ") for address in text.split(",")]
     for address in addresses:
         split_address(address, name)
@@ -133,7 +138,7 @@ def split_addresses(text: str, name: str) -> list[str]:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this machine reaches it. A name other than localhost is not asked for."""
+    """Returns whether the host is "localhost" or a loopback address, without a DNS lookup."""
     host, _ = split_address(address, "listen")
     if host == "localhost":
         return True
@@ -144,12 +149,12 @@ def is_loopback(address: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether it stands for all of a machine's addresses."""
+    """Returns whether listening on `host` means listening on all local addresses."""
     return host in ("0.0.0.0", "::")
 
 
 def check_reach(listen: Iterable[str], token_file: object) -> None:
-    """InvalidArgument if others could connect without proving anything."""
+    """Raises InvalidArgument if other machines could connect and no token is configured."""
     for address in listen:
         if not is_loopback(address) and token_file is None:
             raise InvalidArgument(
@@ -160,8 +165,8 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Raises this process's limit of open files as far as it may. Returns how many connections fit
-    below it, so that a server can still refuse one more, and say why.
+    """Raises the soft limit on open files to the hard limit, and caps `wanted` to fit. Some
+    descriptors are kept spare, so that a full server can still explain why it refuses a connection.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -169,8 +174,8 @@ def connections_within_limit(wanted: int) -> int:
 
 
 def parse_token(token: str | bytes | Path | None) -> bytes:
-    """A cluster token's bytes, without white space around it; empty for None. A Path is the file
-    it stands in, which only its owner and its group may read. Raises InvalidArgument.
+    """Returns a token's bytes without surrounding whitespace, or b"" for None. A Path names a token
+    file, which only its owner and group may read. Raises InvalidArgument.
     """
     if token is None:
         return b""
@@ -203,14 +208,14 @@ def parse_token(token: str | bytes | Path | None) -> bytes:
 
 
 def bearer(token: bytes) -> str:
-    """The value of an `authorization` header. A token that is not printable ASCII goes in hex."""
+    """Returns the `authorization` header for a token, hex-encoded unless it is printable ASCII."""
     printable = token.isascii() and token.decode().isprintable()
     return f"Bearer {token.decode() if printable else token.hex()}"
 
 
 def _without_mark(saved: bytes) -> bytes:
-    """A token that was saved with a byte-order mark, or as UTF-16, is the same token. Random bytes
-    that only begin like such a file stay as they are.
+    """Converts a token file saved as UTF-16 or with a byte-order mark to plain UTF-8. A binary
+    token that merely starts like such a file is returned unchanged.
     """
     if len(saved) > _TOKEN_BYTES_MAX:
         return saved
@@ -230,11 +235,11 @@ class StoreOptions:
     """The options of `kvstore.open`. A bad value raises InvalidArgument, which names its range.
 
     dram: the size of the memory pool, in bytes or as text ("4GiB"), in whole frames of 2 MiB.
-    timeout_s: the default deadline of a call, including its wait for space. Recomputing a prefix
-        costs about a second too.
+    timeout_s: the default timeout of a call, including its wait for space. The default is about the
+        time it takes to recompute a prefix.
     lease_s: after this time a lease may be revoked if its memory is needed, unless it is a view.
     copy_threads: the threads that copy one large batch, including the caller's. 0 chooses by the
-        cores, up to the 4 that saturate a socket's memory.
+        number of cores, up to 4, which saturate a socket's memory bandwidth.
     reserve_blocks: the free slots of each block size that background eviction keeps ready. 0
         chooses up to 256, and at most a sixteenth of that size's slots, since a reserve costs hits.
     view_fraction: the share of the pool that zero-copy views may hold; the rest stays evictable.
@@ -243,7 +248,7 @@ class StoreOptions:
         memory is short, the pool warns and stops growing.
     policy: the eviction policy. "lru" evicts the least recently used block. "2q" first evicts
         blocks that were never reused, while they fill over half of the pool. "adaptive" evicts the
-        tail of the prompt with the fewest expected hits, which it learns from the traffic. "lfu" is
+        suffix of the prompt with the fewest expected hits, which it learns from traffic. "lfu" is
         for studies. docs/eviction.md compares them.
     log_evictions: records the keys of evicted blocks for `Store.evicted`, to study policies.
     ssd: a folder on each disk of the SSD tier, which takes evicted blocks. It is created if it is
@@ -316,12 +321,12 @@ class StoreOptions:
 
     @property
     def dram_bytes(self) -> int:
-        """`dram` in bytes."""
+        """Returns `dram` in bytes."""
         return parse_bytes(self.dram, "dram")
 
     @property
     def ssd_folders(self) -> tuple[Path, ...]:
-        """One a device; none: no SSD tier."""
+        """Returns the absolute folder of each disk, or an empty tuple if there is no SSD tier."""
         given = (self.ssd,) if isinstance(self.ssd, (str, Path)) else tuple(self.ssd)
         folders = tuple(Path(folder).absolute() for folder in given)
         if any(str(folder) == "" or "\0" in str(folder) for folder in given):
@@ -332,7 +337,7 @@ class StoreOptions:
 
     @property
     def ssd_bytes(self) -> int:
-        """`ssd_capacity` in bytes; 0 without."""
+        """Returns `ssd_capacity` in bytes, or 0 if there is no SSD tier."""
         return 0 if self.ssd_capacity is None else parse_bytes(self.ssd_capacity, "ssd_capacity")
 
 
@@ -342,7 +347,7 @@ class ConnectOptions:
 
     token: the cluster's or a tenant's token: str or bytes, or the pathlib.Path of its file, which
         is read again each second. Only the file's owner and group may read it.
-    timeout_s: the default deadline of a call. Connecting has as long, and at least 5 s.
+    timeout_s: the default timeout of a call. It also limits connecting, which gets at least 5 s.
     match_timeout_s: the deadline of `match_prefix` and `exists`. It is short, since a scheduler
         cannot wait for a node that hangs. A node that misses it is skipped until it answers.
     transport: "shm" maps the memory of a node on this host, "tcp" works everywhere, and "ucx" is
@@ -358,8 +363,8 @@ class ConnectOptions:
         as the others, so that all memory is one pool. "local" always prefers this host.
     send_salt: whether the spec's secret salt may be sent to a node or master of release 0.1, which
         needs it. That is logged as a warning. Later releases never get it.
-    nics: the NICs to prefer on the way to nodes, as in "eth1,mlx5_0". None takes
-        KVSTORE_NICS, or else the NICs nearest to this process's GPU or socket.
+    nics: the NICs to prefer for connections to nodes, as in "eth1,mlx5_0". None uses KVSTORE_NICS,
+        or else the NICs nearest to this process's GPU or socket.
     """
 
     token: str | bytes | Path | None = field(default=None, repr=False)
@@ -376,7 +381,9 @@ class ConnectOptions:
 
     @property
     def nic_names(self) -> list[str]:
-        """Those of `nics` or KVSTORE_NICS. Raises InvalidArgument unless this host has them all."""
+        """Returns the NICs named by `nics` or KVSTORE_NICS. Raises InvalidArgument if this host
+        lacks one of them.
+        """
         given = os.environ.get("KVSTORE_NICS", "") if self.nics is None else self.nics
         name = "KVSTORE_NICS" if self.nics is None else "nics"
         if not isinstance(given, str):
@@ -384,13 +391,14 @@ class ConnectOptions:
         wanted = [nic.strip() for nic in given.split(",") if nic.strip()]
         there = [nic for _, nic in socket.if_nameindex()] if wanted else []
         there += sorted(rdma.name for rdma in Path("/sys/class/infiniband").glob("*"))
-        if not {nic.partition(":")[0] for nic in wanted} <= set(there):  # "mlx5_0:1" is a port.
+        # An RDMA NIC's name may include a port, as in "mlx5_0:1".
+        if not {nic.partition(":")[0] for nic in wanted} <= set(there):
             raise InvalidArgument(f"{name}={show(given)}; this host has {', '.join(there)}")
         return wanted
 
     def __post_init__(self) -> None:
         set_ints(self)
-        if not isinstance(self.token, Path):  # a file is read when it is needed
+        if not isinstance(self.token, Path):  # A token file is validated later, when it is read.
             parse_token(self.token)
         parse_seconds(self.timeout_s, "timeout_s")
         parse_seconds(self.match_timeout_s, "match_timeout_s")

@@ -1,6 +1,6 @@
-"""What matches ask of a store: why they miss, and what another size would hit (docs/misses.md).
+"""Hit statistics: why prefix matches miss, and the hit ratio at other capacities (docs/misses.md).
 
-Pure values: any thread.
+The classes are immutable values, and may be used from any thread.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvstore import _core
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import listed
 
-# Each completes the sentence "The block ...".
+# Each description completes the sentence "The block ...".
 CAUSES: Final = {
     "not_stored": "was not stored",
     "evicted_dram": "was evicted from DRAM",
@@ -41,21 +41,22 @@ UNREAD_CAUSES: Final = {
 }
 SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
-SOURCES: Final = {  # Each completes "The tokens were ...".
+SOURCES: Final = {  # Each description completes the sentence "The tokens were ...".
     "store": "loaded from the store",
     "engine": "in the engines' own caches",
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-_MATCHED_PER_REPORTED_MAX: Final = 1.5  # A request that waits is matched, but not yet reported.
+# Matched tokens may exceed reported ones by this factor, as engines report queued requests late.
+_MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
-_ENDED: Final = b"ended"  # The core gives the sums of ended namespaces this id.
+_ENDED: Final = b"ended"  # This id labels the summed counts of namespaces that no longer exist.
 NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
 
 
 def duration_text(seconds: float) -> str:
-    """For example "0.4 s", "12 min" or "3.5 h"."""
+    """Formats a duration, such as "0.4 s", "12 min" or "3.5 h"."""
     if seconds < 120:
         return f"{seconds:.1f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
@@ -63,14 +64,14 @@ def duration_text(seconds: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Where a prefix ends, and why; `str()` says it in a sentence.
+    """Explains where a cached prefix ends, and why. `str()` gives the explanation as a sentence.
 
     blocks, on_disk: the leading blocks that are held, and how many of these are on an SSD.
     cause: why the next block is missing, a key of `kvstore.demand.CAUSES`; empty if all are held.
-    departed: about how many of the missing blocks the store has known. The others are new.
+    departed: about how many of the missing blocks the store has seen before. The others are new.
     ago_s: the time since the cause; None where that is not known.
-    remembers_s: how far back the store would have known a cause.
-    node_away: a node is away, or was lately. A tenant's token is not told which keys it has.
+    remembers_s: how far back the store's eviction records reach.
+    node_away: a node is or recently was away. A tenant token cannot see which keys that node has.
     other_namespaces: if the store knows nothing of the first block, the other namespaces of this
         tenant and model by their ids, each with the fields that differ: {field: (ours, theirs)}.
     """
@@ -103,11 +104,11 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class Recent:
-    """The prompts of the last `period_s`, which is at most five minutes.
+    """Counts the prompt tokens of the last `period_s` seconds, at most five minutes.
 
-    prompt_tokens: by their key in `SOURCES`, as the engines have reported them.
-    unsplit_tokens, unsplit_hit_tokens: what was looked up and found by clients that do not report
-        an engine's own hits.
+    prompt_tokens: the tokens that engines have reported, keyed as in `SOURCES`.
+    unsplit_tokens, unsplit_hit_tokens: the tokens looked up and found by clients that do not report
+        their engine's own cache hits.
     """
 
     period_s: float = 0.0
@@ -117,38 +118,41 @@ class Recent:
 
     @property
     def shares(self) -> dict[str, float]:
-        """Of each source; empty if no engine has reported a prompt."""
+        """Returns each source's share of the prompt tokens, or {} if no engine has reported any."""
         tokens = sum(self.prompt_tokens.values())
         return {name: self.prompt_tokens[name] / tokens for name in SOURCES if tokens}
 
 
 @dataclass(frozen=True, slots=True)
 class NamespaceDemand:
-    """The tokens that one namespace's matches have found, by tier, and missed, by cause.
-    `unread_tokens`, `prompt_tokens` and `recent` are as in `Demand`.
+    """Holds one namespace's hit tokens by tier, and its missed tokens by cause. `unread_tokens`,
+    `prompt_tokens` and `recent` mean the same as in `Demand`.
     """
 
     id: str
     tenant: str
     model: str
-    spec: Mapping[str, str]  # the fields of its `BlockSpec`, as text
+    spec: Mapping[str, str]  # The mapping holds the fields of the namespace's `BlockSpec` as text.
     block_tokens: int
     hit_tokens: Mapping[str, int]
     missed_tokens: Mapping[str, int]
     unread_tokens: Mapping[str, int] = field(default_factory=dict)
-    facts: Mapping[str, str] = field(default_factory=dict)  # digests of its engines' settings
+    # `facts` maps the name of each engine setting to a digest of its value.
+    facts: Mapping[str, str] = field(default_factory=dict)
     prompt_tokens: Mapping[str, int] = field(default_factory=dict)
     recent: Recent = field(default_factory=Recent, compare=False)
 
     @property
     def tokens(self) -> int:
-        """All tokens that were looked up in it."""
+        """Returns the number of tokens looked up in this namespace."""
         return sum(self.hit_tokens.values()) + sum(self.missed_tokens.values())
 
 
 @dataclass(frozen=True, slots=True)
 class CurvePoint:
-    """The hit ratio at `factor` times today's size. Until `filled`, it may still rise."""
+    """Estimates the hit ratio at `factor` times the current capacity. The ratio may still rise
+    until the simulated cache is `filled`.
+    """
 
     factor: float
     size_bytes: int
@@ -158,13 +162,14 @@ class CurvePoint:
 
 @dataclass(frozen=True, slots=True)
 class LiveCurve:
-    """The hit ratio over capacity. It has no points until matched blocks were stored.
+    """Estimates the hit ratio as a function of capacity. The curve is empty until matched blocks
+    have been stored.
 
-    held_blocks: how many matched blocks today's size holds.
-    blocks, window_s: the blocks that matches have asked for, and in what time.
-    sample: one in so many keys is looked at.
-    real_hit_ratio: the share of those blocks that the store had.
-    idle_s: the part of `window_s` that has passed in pauses of the traffic.
+    held_blocks: how many matched blocks the current capacity holds.
+    blocks, window_s: how many blocks were requested, and over what time.
+    sample: the simulation uses one in this many keys.
+    real_hit_ratio: the share of the requested blocks that the store had.
+    idle_s: the part of `window_s` without traffic.
     """
 
     dram_bytes: int
@@ -180,7 +185,7 @@ class LiveCurve:
 
     @property
     def doubt(self) -> str:
-        """A warning if the simulated caches are far from what the store really hits, else empty."""
+        """Returns a warning if the simulated hit ratio is far from the real one, or else ""."""
         today = self.at(1)
         if today is None or abs(today.hit_ratio - self.real_hit_ratio) <= CURVE_ERROR_MAX:
             return ""
@@ -192,21 +197,21 @@ class LiveCurve:
         )
 
     def at(self, factor: float) -> CurvePoint | None:
-        """The point of this factor, if there is one."""
+        """Returns the point at `factor` times the current capacity, or None."""
         return next((point for point in self.points if point.factor == factor), None)
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """The hits and misses that a store, a node or a cluster's masters have counted since their
-    start.
+    """Holds the hit statistics of a store, a node or a cluster's masters since they started.
 
     namespaces: a `NamespaceDemand` for each namespace.
     curve: the `LiveCurve` of the hit ratio over capacity.
-    period_s: the time since then; 0 before 0.4.
-    policy_in_force: the eviction policy, or "lru" while `adaptive` measures no gain over it.
-    gain_over_lru: that gain in hit ratio. Both are empty before 0.4, and for a tenant's token.
-    ended: the sums of the namespaces that have ended, which count in all totals; else None.
+    period_s: the time that the counts cover; 0 for servers before 0.4.
+    policy_in_force: the active eviction policy, which is "lru" while `adaptive` gains nothing.
+    gain_over_lru: the hit ratio of `adaptive` minus that of LRU. This field and the previous one
+        are empty for servers before 0.4, and with a tenant token.
+    ended: the summed counts of namespaces that no longer exist, or None. All totals include them.
     """
 
     namespaces: tuple[NamespaceDemand, ...]
@@ -218,48 +223,54 @@ class Demand:
 
     @property
     def counted(self) -> tuple[NamespaceDemand, ...]:
-        """`namespaces`, and `ended` if there is one."""
+        """Returns the entries that the totals cover: `namespaces`, plus `ended` if it is set."""
         return self.namespaces if self.ended is None else (*self.namespaces, self.ended)
 
     @property
     def hit_ratio(self) -> float | None:
-        """The share of `tokens` that was found and not unread; None before the first match."""
+        """Returns the share of `tokens` that was found, excluding failed reads. It is None before
+        the first match.
+        """
         return hit_ratio_of(self.counted)
 
     @property
     def hit_tokens(self) -> dict[str, int]:
-        """The cached tokens of all namespaces, by tier."""
+        """Returns the hit tokens of all namespaces, by tier."""
         return {tier: sum(each.hit_tokens[tier] for each in self.counted) for tier in TIERS}
 
     @property
     def missed_tokens(self) -> dict[str, int]:
-        """The missed tokens of all namespaces, by cause."""
+        """Returns the missed tokens of all namespaces, by cause."""
         return {why: sum(each.missed_tokens[why] for each in self.counted) for why in CAUSES}
 
     @property
     def unread_tokens(self) -> dict[str, int]:
-        """Those of `hit_tokens` that clients could not read, by cause."""
+        """Returns the tokens that were found but that clients could not read, by cause."""
         spaces = self.counted
         return {why: sum(of.unread_tokens.get(why, 0) for of in spaces) for why in UNREAD_CAUSES}
 
     @property
     def tokens(self) -> int:
-        """All tokens that were looked up."""
+        """Returns the number of tokens looked up in all namespaces."""
         return sum(each.tokens for each in self.counted)
 
     @property
     def prompt_tokens(self) -> dict[str, int]:
-        """The prompt tokens that engines have reported, by "store", "engine" and "computed"."""
+        """Returns the prompt tokens that engines have reported, keyed by the source of their KV:
+        "store", "engine" or "computed".
+        """
         return _by_source([each.prompt_tokens for each in self.counted])
 
     @property
     def recent(self) -> Recent:
-        """The same for the last few minutes, with their `shares`. It is empty before 0.5."""
+        """Returns the prompt tokens of the last few minutes, with each source's share in `shares`.
+        The result is empty for servers before 0.5.
+        """
         return _sum_of([space.recent for space in self.namespaces])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
-        """Pairs of namespaces that one tenant matches in under one model name, and that share
-        nothing. The first of each pair is the model's busiest.
+        """Yields pairs of namespaces in use that have the same tenant and model name, but cannot
+        share blocks. The first of each pair is the model's busiest namespace.
         """
         by_model = defaultdict(list)
         for space in sorted(self.namespaces, key=lambda each: -each.tokens):
@@ -279,7 +290,9 @@ def _sum_of(parts: Sequence[Recent]) -> Recent:
 
 
 def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
-    """Tokens that were matched well beyond the reported ones are those of other clients."""
+    """Builds a `Recent`. If far more tokens were matched than engines reported, the excess is
+    attributed to clients that do not report their prompts.
+    """
     reported = sum(prompts.values())
     unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
     return Recent(period_s, prompts, unsplit, max(0, min(unsplit, found - prompts.get("store", 0))))
@@ -290,8 +303,10 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """The engines' share, the store's, and whether that includes some engines' own hits; None if
-    no engine has reported. They count from the start, since the curve spans hours."""
+    """Returns (share of tokens from the engines' caches, share from the store, whether the latter
+    may include engine hits), or None if no engine has reported. The shares cover the whole uptime,
+    because the hit ratio curve spans hours.
+    """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
     if not split.shares:
@@ -302,8 +317,9 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """Returns the curve's time without its pauses, or the recent period if nearly all tokens have
-    come in that."""
+    """Returns the seconds of traffic behind the hit ratio curve, excluding pauses. If nearly all
+    tokens arrived in the recent period, the result is capped at that period.
+    """
     recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
     return min(window_s, recent.period_s) if is_burst else window_s
@@ -314,29 +330,33 @@ def _by_source(counts: Sequence[Mapping[str, int]]) -> dict[str, int]:
 
 
 def saved_tokens(spaces: Iterable[NamespaceDemand]) -> int:
-    """The tokens that were found, without the unread ones. An engine may have had them too."""
+    """Returns the hit tokens minus failed reads. An engine may have had some of them cached too."""
     return sum(sum(of.hit_tokens.values()) - sum(of.unread_tokens.values()) for of in spaces)
 
 
 def hit_ratio_of(spaces: Sequence[NamespaceDemand]) -> float | None:
-    """The one hit ratio that all tools show. None if nothing was looked up."""
+    """Returns the hit ratio as all tools display it, or None if nothing was looked up."""
     tokens = sum(space.tokens for space in spaces)
     return saved_tokens(spaces) / tokens if tokens else None
 
 
 def misses_of(of: Demand | NamespaceDemand) -> list[tuple[str, int]]:
-    """The tokens that were not saved, by their key in `SENTENCES`, the most first."""
+    """Returns (cause, tokens) for misses and failed reads, largest first. Each cause is a key of
+    `SENTENCES`.
+    """
     counts = {**of.missed_tokens, **of.unread_tokens}
     return sorted((each for each in counts.items() if each[1]), key=lambda each: -each[1])
 
 
 def period_text(period_s: float) -> str:
-    """For example "in the last 12 min"."""
+    """Formats a period, such as "in the last 12 min"."""
     return f"in the last {duration_text(period_s)}" if period_s else "since the start"
 
 
 def unsplit_text(recent: Recent) -> str:
-    """A sentence on the clients that do not report the split; empty if there were none."""
+    """Returns a sentence about clients that do not report their engine's own cache hits, or "" if
+    there are none.
+    """
     if not recent.unsplit_tokens:
         return ""
     return (
@@ -347,7 +367,9 @@ def unsplit_text(recent: Recent) -> str:
 
 
 def why_no_forecast(period_s: float) -> str:
-    """Empty if traffic of this length bears a forecast: a fifth of the recent period does."""
+    """Returns why `period_s` seconds of traffic are too few for a forecast, or "" if they
+    suffice.
+    """
     least_s = _core.timing_s("recent_period") / 5
     if period_s >= least_s:
         return ""
@@ -355,8 +377,9 @@ def why_no_forecast(period_s: float) -> str:
 
 
 def gain_text(demand: Demand) -> str:
-    """What twice the memory would add to today's hits and the engines' own, as "+4.2 points";
-    empty without a curve."""
+    """Formats the hit ratio that doubling the capacity would add, such as "+4.2 points". Hits in
+    the engines' own caches are not a gain. Returns "" if there is no curve.
+    """
     today, twice = demand.curve.at(1), demand.curve.at(2)
     if today is None or twice is None:
         return ""
@@ -365,7 +388,7 @@ def gain_text(demand: Demand) -> str:
 
 
 def policy_text(demand: Demand) -> str:
-    """Which blocks are evicted first, and why; empty if the server does not say."""
+    """Describes the active eviction policy, or returns "" if the server does not report it."""
     policy, gain = demand.policy_in_force, demand.gain_over_lru
     victims = {
         "lru": "the least recently used blocks",
@@ -382,21 +405,23 @@ def policy_text(demand: Demand) -> str:
 
 
 def differences(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """The fields in which two namespaces differ. If none shows, it is their secret salts."""
+    """Returns the fields in which two namespaces differ. If all visible fields are equal, their
+    secret salts must differ.
+    """
     pairs = {name: (ours.get(name, ""), theirs.get(name, "")) for name in {**ours, **theirs}}
     found = {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
     return found or {"salt": ("(secret)", "(another secret)")}
 
 
 def difference_text(fields: Mapping[str, tuple[str, str]]) -> str:
-    """For example "dtype 'float16' in place of 'bfloat16'"."""
+    """Formats differing fields, such as "dtype 'float16' in place of 'bfloat16'"."""
     return ", ".join(
         f"{name} {theirs!r} in place of {ours!r}" for name, (ours, theirs) in fields.items()
     )
 
 
 def demand_of(native: tuple[Iterable[Any], Any, float, str, float]) -> Demand:
-    """From what the core returns."""
+    """Converts the hit statistics that the C++ core returns to a `Demand`."""
     spaces, curve, period_s, in_force, gain = native
     dram_bytes, ssd_bytes, policy, points, held, blocks, window_s, shift, real, idle_s = curve
     today = max(1, dram_bytes + ssd_bytes)
@@ -434,7 +459,8 @@ def _namespace_of(
     recent: tuple[float, Sequence[int], int, int],
 ) -> NamespaceDemand:
     spec = BlockSpec.describe(record)
-    told = spec.get("block_tokens", "")  # A client before wire 3 says it only in its record.
+    # Clients before wire version 3 give block_tokens only in their namespace record.
+    told = spec.get("block_tokens", "")
     tokens = block_tokens or (int(told) if told.isdecimal() else 1)
     period_s, recent_prompts, matched, found = recent
     return NamespaceDemand(
@@ -456,7 +482,7 @@ def _sources_of(engine: int, loaded: int, computed: int) -> dict[str, int]:
 
 
 def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tuple[str, str]]]:
-    """Those of the spec's tenant and model, each with the fields that differ from the spec's."""
+    """Returns the other namespaces of the spec's tenant and model, with the fields that differ."""
     ours = BlockSpec.describe(spec.canonical())
     others = [
         space
@@ -464,7 +490,7 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # Under a tenant's token a salted namespace has another id, so one such is the spec's own.
+    # A tenant token changes a salted namespace's id, so ours is recognised by its fields.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -472,13 +498,13 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
     return {space.id: differences(ours, space.spec) for space in others}
 
 
-# ---- what a namespace is made of -----------------------------------------------------------------
-# A namespace's own record is fixed by its released keys. So an adapter also opens an empty
-# namespace, whose record ends with the name of each fact and a short digest of its value. No value
-# is sent, since some are secret.
+# ---- engine settings behind a namespace ----------------------------------------------------------
+# A namespace's record cannot gain fields, because that would change its keys.
+# An adapter publishes its engine's settings ("facts") in a second, empty namespace.
+# Only a short digest of each setting's value is sent, because some values are secret.
 
 _FACTS_MODEL: Final = "kvstore facts"
-_RECORD_BYTES_MAX: Final = 4096  # A store keeps no longer record.
+_RECORD_BYTES_MAX: Final = 4096  # A store does not keep namespace records longer than this.
 _TEXT_BYTES_MAX: Final = 1 << 20
 
 
@@ -491,7 +517,9 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """The namespace that describes `spec`. Of too many facts the last are merged into one."""
+    """Returns the spec of an empty namespace whose record lists the engine settings (`facts`)
+    behind `spec`. If the record would be too long, the last settings share one digest.
+    """
     pairs = list(facts.items())
     while True:
         digests = {name: hashlib.sha256(text.encode()).hexdigest()[:6] for name, text in pairs}
@@ -510,7 +538,9 @@ def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
 
 
 def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
-    """The id of the namespace that this record describes, and its facts; None for other records."""
+    """Parses a record made by `facts_spec` into (namespace id, digests of the settings). Returns
+    None for any other record.
+    """
     told = BlockSpec.describe(record)
     if told.get("model") != _FACTS_MODEL:
         return None
@@ -519,10 +549,10 @@ def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
         facts = json.loads(zlib.decompressobj().decompress(packed, _TEXT_BYTES_MAX))
         return told["weights"], {str(name): str(digest) for name, digest in facts.items()}
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error):
-        return None  # Any client may have sent it.
+        return None  # A malformed record is ignored, because any client could have sent it.
 
 
 def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:
-    """The names of the facts that differ; empty unless both namespaces have been described."""
+    """Lists the engine settings that differ between two namespaces, or "" if either has none."""
     names = [name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name)]
     return listed(names) if ours and theirs else ""

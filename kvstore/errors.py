@@ -25,7 +25,7 @@ What can happen to one item of a batch is no exception but a `kvstore.Status`.
 
 
 class KvstoreError(Exception):
-    """The base class of all errors of kvstore."""
+    """All exceptions of kvstore derive from this class."""
 
 
 class InvalidArgument(KvstoreError, ValueError):
@@ -37,7 +37,7 @@ class SpecMismatch(InvalidArgument):
 
 
 class BlockTooLarge(InvalidArgument):
-    """A block larger than the whole pool, or than the limit on blocks."""
+    """A block is larger than the whole pool, or than the maximum block size."""
 
 
 class StaleKeys(KvstoreError):
@@ -61,7 +61,9 @@ class LeaseRevoked(KvstoreError):
 
 
 class ViewsRefused(KvstoreError):
-    """Views already hold `view_fraction` of the pool, or the transport has none; use `read`."""
+    """Zero-copy views already hold `view_fraction` of the pool, or the transport does not support
+    them; use `read`.
+    """
 
 
 class AuditFailed(KvstoreError):
@@ -73,24 +75,26 @@ class NodeUnavailable(KvstoreError):
 
 
 class NodeRefused(KvstoreError):
-    """The node, or this client, refused: wrong token, no version in common, no such namespace, too
-    many connections, stopping. The message says which.
+    """The node or this client refused the connection. The message gives the reason: a wrong token,
+    no common version, an unknown namespace, too many connections, or a node that is stopping.
     """
 
 
 class CannotListen(KvstoreError):
-    """A node cannot listen there: an address in use, a port without permission, a bad path."""
+    """A node cannot listen on its address: it is in use, needs privileges, or is an invalid
+    path.
+    """
 
 
 class DiskUnavailable(KvstoreError):
-    """The SSD tier cannot use a folder: it lacks space or permission, or another store has it. From
-    `remove` and `clear`: the journal cannot be written, and a restart may undo the call.
+    """The SSD tier cannot use a folder: it lacks space or permission, or another store has it.
+    `remove` and `clear` raise this if the journal cannot be written, so a restart may undo them.
     """
 
 
 class DeviceFailed(KvstoreError):
-    """A GPU or its driver failed during a call; the message has the driver's error. Blocks put
-    before that stay, and the content of a get's targets is undefined.
+    """A GPU or its driver failed during a call; the message has the driver's error. Blocks that
+    were already stored remain, and the content of a get's targets is undefined.
     """
 
 

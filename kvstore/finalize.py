@@ -1,7 +1,7 @@
-"""Ends a resource when its owner is collected, or else after the last `atexit` handler.
+"""Closes a resource when its owner is garbage-collected, or else after the last `atexit` handler.
 
-`weakref.finalize` is itself such a handler, so those that were registered before it would find the
-store closed. Threads: any.
+`weakref.finalize` is unsuitable because it is an `atexit` handler itself, so handlers registered
+before it would find the store closed. This module is thread-safe.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from collections.abc import Callable
 
 
 class Finalizer:
-    """Calling it calls `end`, once in all. `end` must not refer to `owner`."""
+    """Runs `end` once: when called, when `owner` is garbage-collected, or at exit. `end` must not
+    refer to `owner`.
+    """
 
     def __init__(self, owner: object, end: Callable[[], object]) -> None:
         self._owner = weakref.ref(owner, lambda _: self())
@@ -21,17 +23,19 @@ class Finalizer:
 
     @property
     def alive(self) -> bool:
-        """Whether it has not been called yet."""
+        """Returns whether the finalizer has yet to run."""
         return self in _pending
 
     def __call__(self) -> None:
-        """Later calls do nothing."""
+        """Runs the finalizer, unless it has already run."""
         if (end := _pending.pop(self, None)) is not None:
             end()
 
 
 class _AfterHandlers:
-    """`atexit` lets go of its handlers only after all have run, while the interpreter is whole."""
+    """Runs the pending finalizers when it is destroyed. `atexit` drops its handlers after all of
+    them have run, but before the interpreter is torn down.
+    """
 
     def __call__(self) -> None:
         pass

@@ -1,4 +1,4 @@
-"""What a match finds (`Match`), holds (`Hit`), and a put in parts (`Writing`)."""
+"""Defines a prefix match (`Match`), its leased blocks (`Hit`), and a put in parts (`Writing`)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _TO_THE_END = (1 << 64) - 1
 
 
 class Match:
-    """The cached prefix at the time of a lookup. `with match as hit` takes leases on it.
+    """Describes the cached prefix at the time of a lookup. `with match as hit` leases its blocks.
 
     blocks: the length of the prefix, after the skipped blocks.
     by_node: the length that each node holds, by its address ("local" in an embedded store), the
         longest first. The prefix may continue from node to node, and be longer than any of these.
     on_disk: how many of its blocks must first be read from an SSD.
-    answered: it is false if no server could be reached, which is a miss too.
+    answered: False if no server could be reached, which counts as a miss.
     """
 
     __slots__ = (
@@ -58,10 +58,10 @@ class Match:
 
     @property
     def tokens(self) -> int:
-        """`blocks` times the spec's `block_tokens`. It has no meaning if the keys are names."""
+        """Returns the prefix length in tokens. The value is meaningless if the keys are names."""
         return self.blocks * self._spec.block_tokens
 
-    if not TYPE_CHECKING:  # type checkers know what a match has
+    if not TYPE_CHECKING:  # A visible __getattr__ would make type checkers accept any attribute.
 
         def __getattr__(self, name):
             if name.startswith("_") or not hasattr(Hit, name):
@@ -95,10 +95,10 @@ class Match:
 
 
 class Hit:
-    """Leased blocks, whose memory is not reused until the hit is closed. It is a context manager,
-    and may be shorter than its match if blocks were evicted in between.
+    """Holds leased blocks, whose memory is not reused until the hit is closed. A hit is a context
+    manager, and may be shorter than its match if blocks were evicted in between.
 
-    held: None while it is open, and then whether the lease lasted until the close.
+    held: None while the hit is open; afterwards, whether the lease was still valid at the close.
     """
 
     __slots__ = ("_leases", "_lengths", "_spec", "_timeout_ns", "_views", "held")
@@ -109,28 +109,29 @@ class Hit:
         self._lengths = leases.lengths()
         self._timeout_ns = timeout_ns
         self._views: list[memoryview] = []
-        self.held: bool | None = None  # once closed: whether the lease held until then
+        self.held: bool | None = None
 
     @property
     def blocks(self) -> int:
-        """How many blocks are leased."""
+        """Returns the number of leased blocks."""
         return len(self._lengths)
 
     @property
     def tokens(self) -> int:
-        """Their tokens, as `Match.tokens`."""
+        """Returns the number of tokens in the leased blocks."""
         return self.blocks * self._spec.block_tokens
 
     @property
     def lengths(self) -> list[int]:
-        """Bytes of each block."""
+        """Returns the size of each block in bytes."""
         return list(self._lengths)
 
     def read(self, out: Any, *, first: int = 0) -> GetResult:
-        """Copies blocks from `first` on into `out` (forms as for `Store.get`), checking each.
+        """Copies the blocks from `first` on into `out`, and verifies their checksums.
 
-        `out` may have room for fewer blocks, or for more: the rest is MISS and untouched.
-        Raises SpecMismatch, and LeaseRevoked if the lease ran out and its memory was needed.
+        `out` takes the same forms as in `Store.get`, and may have room for fewer or more blocks.
+        Surplus targets are left untouched, with the status MISS.
+        Raises SpecMismatch, and LeaseRevoked if the lease expired and its memory was needed.
         """
         check_shape(self._spec, out)
         return self._read(out, first, 0, _TO_THE_END, self._spec.block_bytes)
@@ -165,42 +166,44 @@ class Hit:
         return GetResult(codes, nbytes)
 
     def views(self) -> list[list[memoryview]]:
-        """Read-only memory of each block without a copy: one memoryview per extent, mostly one.
+        """Returns read-only, zero-copy views: a list of memoryviews per block, usually of length 1.
 
-        The lease then lasts until the last view, and all made from it (np.frombuffer), is gone.
-        A forked child does not inherit this memory: touching a view there ends it (SIGSEGV).
-        Raises ViewsRefused beyond `view_fraction` of the pool, and over TCP. Not checked: see
-        `verify`.
+        The lease lasts until all views, and all arrays made from them (np.frombuffer), are gone.
+        Checksums are not verified; call `verify` for that. A forked child does not inherit the
+        memory, and crashes (SIGSEGV) if it touches a view.
+        Raises ViewsRefused beyond `view_fraction` of the pool, and over TCP or UCX.
         """
         views = self._leases.views()
         self._views += [view for block in views for view in block]
         return views
 
     def verify(self) -> list[Status]:
-        """Checks every block's bytes in place; a corrupt one is dropped from the store."""
+        """Verifies every block's checksums in place. A corrupt block is dropped from the store."""
         return [Status(code) for code in self._leases.verify()]
 
     def ticket(self) -> bytes:
-        """Returns 16 bytes by which another store on the same memory, node or cluster can lease
-        these blocks (`Store.redeem`), also in another process unless the store is embedded. The
-        ticket is valid as long as this lease.
+        """Returns a 16-byte ticket with which another store on the same memory, node or cluster can
+        lease these blocks (`Store.redeem`). The ticket is valid as long as this lease, and works
+        across processes unless the store is embedded.
         """
         return self._leases.ticket()
 
     def close(self) -> bool:
-        """Releases the lease, and returns whether it has lasted until now.
+        """Releases the lease, and returns whether it was still valid.
 
-        Raises BufferError if an array made from a view is still alive: the lease ends with it.
+        Raises BufferError if an array made from a view is still alive. The lease then ends when
+        that array is dropped.
         """
         return self._leave(quiet=False)
 
     def _leave(self, *, quiet: bool) -> bool:
         for view in self._views:
-            with contextlib.suppress(BufferError):  # something was made from it
+            with contextlib.suppress(BufferError):  # An array may still be using the view.
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        alive = self._leases.num_exported()  # also by slices, which do not stop a release
+        # This count also catches slices of a view, for which release() does not raise.
+        alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(
                 f"{alive} views are still used (by np.frombuffer, say); drop what was made from "
@@ -219,9 +222,10 @@ class Hit:
 
 
 class Writing:
-    """A put in parts. Made by `Store.writing`; `result` is there once the `with` has ended.
+    """Writes a put in parts, such as layer by layer. `Store.writing` creates it.
 
-    Every part must be written once; blocks become readable together, at the end.
+    Every part must be written once. The blocks become readable together when the `with` block ends,
+    and `result` then holds the outcome.
     """
 
     __slots__ = ("_count", "_grants", "_length", "_missing", "_spec", "_timeout_ns", "result")
@@ -263,7 +267,7 @@ class Writing:
         self._missing -= set(range(start // part_bytes, -(-(start + length) // part_bytes)))
 
     def commit(self) -> PutResult:
-        """Makes the blocks readable. Called when the `with` ends."""
+        """Makes the blocks readable. Leaving the `with` block calls this automatically."""
         if self._missing:
             self._grants.abort()
             missing = sorted(self._missing)
@@ -276,7 +280,7 @@ class Writing:
 
     def abort(self) -> None:
         """Aborts the put, so that nothing is stored."""
-        with contextlib.suppress(StoreClosed):  # that gave it up
+        with contextlib.suppress(StoreClosed):  # Closing the store has already aborted the put.
             self._grants.abort()
         self._missing = set()
 
@@ -314,7 +318,7 @@ def _layer_range(spec: BlockSpec, layer: int) -> tuple[int, int]:
 
 
 def _num_blocks(out: Any, block_bytes: int | None) -> int:
-    """How many blocks a target has room for."""
+    """Returns how many blocks fit in the target `out`."""
     shape = getattr(out, "shape", None)
     if isinstance(out, (list, tuple)):
         return len(out)
@@ -334,7 +338,7 @@ def _num_blocks(out: Any, block_bytes: int | None) -> int:
 
 
 def _leading(out: Any, count: int, room: int, block_bytes: int | None) -> Any:
-    """The part of a target for its first `count` blocks."""
+    """Returns the slice of the target `out` that holds its first `count` blocks."""
     if count == room:
         return out
     shape = getattr(out, "shape", None)

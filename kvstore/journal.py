@@ -1,12 +1,17 @@
-"""What the SSD tier holds, in LMDB: a restart reads it and serves the blocks at once.
+"""Records the SSD tier's contents in LMDB, so that a restarted node can serve its blocks at once.
 
-    node ──changes──> one transaction ──> number in the file's header ──> node: done
+A change becomes durable in three steps (docs/ssd.md):
 
-The core says what to write (docs/ssd.md): keys and values, and with no value what begins with
-the key goes. Nothing waits for this but `remove`, `clear` and the reuse of a disk's last regions.
-Each disk has its own journal, and two threads for it. One writes; the other logs its failures, also
-while the first hangs. A start holds only a journal's *head*, the lines that belong to no region.
-The regions go from LMDB's mapping to the core a few at a time, on several threads.
+  1. The core hands over a numbered batch of keys and values. A value of None deletes every entry
+     that begins with the key.
+  2. The writer thread commits the batch in one transaction.
+  3. The core writes the batch's number to the header of the disk's block file.
+
+Only `remove`, `clear` and the reuse of a disk's last regions wait for these steps. Each disk has
+its own journal and two threads: one writes, and the other logs failures even while the first hangs.
+
+At startup only a journal's *head*, the entries that belong to no region, is copied into memory.
+Several threads pass the regions from LMDB's mapping to the core, a few at a time.
 """
 
 from __future__ import annotations
@@ -27,43 +32,46 @@ import xxhash
 from kvstore import _core
 from kvstore.errors import DiskUnavailable
 
-PAUSE_S: Final = 1.0  # between attempts to write, and looks at whether it is over
+PAUSE_S: Final = 1.0  # The threads retry failed writes and check for shutdown at this interval.
 ROOM_BYTES: Final = 16 << 20
-CLOSE_S: Final = 5.0  # for what is in memory still; a restart finds what was written by then
-_MAP_BYTES: Final = 1 << 20  # grown when it is full
-_PIECE_BYTES: Final = 1 << 20  # of regions' tables, for one call of the core
-_RESTORERS_MAX: Final = 16  # threads, unless there are more disks; the table has 64 locks
+# Closing spends this long saving blocks from DRAM; a restart finds only those written by then.
+CLOSE_S: Final = 5.0
+_MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
+_PIECE_BYTES: Final = 1 << 20  # A restore passes about this many bytes to the core per call.
+# Restore threads share 64 table locks, so there are at most this many, or one per disk.
+_RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
-_OF_REGIONS: Final = (b"r", b"u", b"x")  # what the keys of a region's lines begin with
+_OF_REGIONS: Final = (b"r", b"u", b"x")  # The keys of a region's entries begin with these bytes.
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
     "refused": "the journal is older than the file of blocks, or another file's",
     "stale": "the disk was away while the others served, and may hold what was removed since",
 }
 
-_META_END: Final = 152  # of the description at the beginning of LMDB's first two pages
+_META_END: Final = 152  # Each of LMDB's first two pages starts with this many bytes of metadata.
 _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
 
 Change: TypeAlias = tuple[bytes, bytes | None]
 Head: TypeAlias = dict[bytes, bytes]
-Piece: TypeAlias = dict[bytes, memoryview]  # all lines of some regions
+Piece: TypeAlias = dict[bytes, memoryview]  # A Piece holds all journal entries of some regions.
 _A = TypeVar("_A")
 _R = TypeVar("_R")
 
 
 class Journal:
-    """Keeps the journals of a node's SSD tier until all who joined it have left."""
+    """Writes the journals of a node's SSD tier until the last store that uses them is closed."""
 
     def __init__(
         self, node: _core.Node, say: Callable[[str], None], *, needed: bool = True
     ) -> None:
-        """Restores what is there; `say` hears what an operator should know. Raises DiskUnavailable
-        if no journal can be opened and the tier is `needed`.
+        """Restores the SSD tier from its journals. `say` receives warnings for the operator. Raises
+        DiskUnavailable if no journal can be opened and the tier is `needed`.
         """
         self._node = node
         self._hear = say
         self._users = 0
-        self._lock = threading.RLock()  # of the number of users; a store may end in any call
+        # The lock guards _users, and is reentrant since garbage collection can close a store.
+        self._lock = threading.RLock()
         self._over = False
         self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
         self._several = len(self._folders) + len(node.ssd_missing()) > 1
@@ -79,24 +87,25 @@ class Journal:
             thread.start()
 
     def join(self) -> Journal:
-        """One more user."""
+        """Registers one more user of the journal, who must later call `leave`."""
         with self._lock:
             self._users += 1
         return self
 
     def leave(self) -> None:
-        """With the last user, memory is saved and the journal ends."""
+        """Unregisters a user, and closes the journal if it was the last one."""
         with self._lock:
             self._users -= 1
             if self._users > 0:
                 return
-        if threading.current_thread() in self._threads:  # it has collected the last store
+        # Garbage collection may run this on a journal thread, which cannot join itself.
+        if threading.current_thread() in self._threads:
             threading.Thread(target=self.close, name="kvstore-close").start()
         else:
             self.close()
 
     def close(self, patience_s: float = CLOSE_S) -> None:
-        """Saves what is in memory, as far as the time goes."""
+        """Saves blocks from DRAM to the SSD until the timeout, and then closes the journals."""
         if lost := self._node.ssd_save(int(max(CLOSE_S, patience_s) * 1e9)):
             self._hear(
                 f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget"
@@ -105,12 +114,12 @@ class Journal:
         self._node.ssd_wake()
         for thread in self._threads:
             thread.join(CLOSE_S)
-        # Where a disk hangs, what it has must stay.
+        # If a thread is stuck on a hung disk, the files that it uses must stay open.
         if not any(thread.is_alive() for thread in self._threads):
             for table in self._tables.values():
                 table.close()
             self._node.ssd_close()
-            del self._node  # and with it the memory
+            del self._node  # Dropping the node lets its pool be freed.
 
     def _restore(self, needed: bool) -> None:
         missing = self._node.ssd_missing()
@@ -149,7 +158,9 @@ class Journal:
             self._tables[disk], _ = _open(path)
 
     def _restore_regions(self, plans: list[tuple[str, int | None, int]]) -> None:
-        """Each thread begins with a disk of its own, and then helps with the others."""
+        """Restores all regions in parallel. Each thread starts with one disk, then helps the
+        others.
+        """
         failed = threading.Event()
 
         def work(first: int) -> None:
@@ -170,7 +181,7 @@ class Journal:
             if not sources:
                 return
             count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
-            # The threads end before the transactions, whose pages they read.
+            # The stack joins the threads before it ends the transactions whose pages they read.
             try:
                 for done in [_start(stack, work, n % len(sources)) for n in range(count)]:
                     done.result()
@@ -192,7 +203,7 @@ class Journal:
                 self._node.ssd_journaled(disk, number)
 
     def _write_in_the_end(self, disk: int, changes: list[Change]) -> bool:
-        """Tries again and again; False: it is over."""
+        """Retries the write until it succeeds. Returns False if the journal is closed first."""
         why = _write(self._tables[disk], changes)
         if why:
             self._say(disk, f"ssd: the journal cannot be written: {why}")
@@ -203,7 +214,7 @@ class Journal:
 
 
 def _write(table: lmdb.Environment, changes: list[Change]) -> str:
-    """All of them or none; why not."""
+    """Writes the changes atomically. Returns "" on success, or else the error message."""
     try:
         try:
             _lengthen(table)
@@ -218,13 +229,15 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
 
 
 def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
-    """The table, and its head. Raises DiskUnavailable where using it could end the process: it is
-    mapped, and a page that is not there is a SIGBUS.
+    """Opens a journal, and returns it with the result of `_checked_head`. Raises DiskUnavailable if
+    the file is truncated or the disk nearly full, since a missing page of a mapped file causes
+    SIGBUS.
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
         disk = shutil.disk_usage(path)
-        if disk.total > 0 and disk.free < ROOM_BYTES:  # Some file systems tell no size.
+        # Some file systems report a total size of 0, so their free space is unknown.
+        if disk.total > 0 and disk.free < ROOM_BYTES:
             raise DiskUnavailable(
                 f"{path}: less than {ROOM_BYTES >> 20} MiB are free beside the blocks; "
                 "free some, or give a smaller capacity"
@@ -238,8 +251,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """Extends the file to the size of the map. LMDB does not write pages that a transaction has
-    freed again, so a sound file could look cut short.
+    """Extends the file to the size of the map. LMDB never writes pages that a transaction allocates
+    and frees again, so an intact file could otherwise look truncated.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -252,7 +265,7 @@ def _refuse_if_cut(path: Path) -> None:
 
 
 def _is_cut(file: Path) -> bool:
-    """Whether LMDB's own first pages name more of them than the file has."""
+    """Returns whether the file is truncated, that is, shorter than LMDB's metadata says."""
     if not file.exists():
         return False
     with file.open("rb") as opened:
@@ -263,19 +276,21 @@ def _is_cut(file: Path) -> bool:
         opened.seek(page_bytes)
         metas = (first, opened.read(_META_END))
     if first[16:20] != _LMDB_MAGIC:
-        return False  # LMDB will say what it is
+        return False  # LMDB itself reports a file that is not in its format.
     last = max(int.from_bytes(meta[136:144], "little") for meta in metas)
     return file.stat().st_size < (last + 1) * page_bytes
 
 
 def _hash(key: bytes, value: bytes) -> int:
-    """A line's share of the sum. A region's table has a checksum of its own, and fails alone."""
+    """Returns an entry's contribution to the journal's checksum. A region's table is left out,
+    because it has its own checksum and damage to it should lose only that region.
+    """
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
 def _checked_head(reading: lmdb.Transaction) -> Head | None:
-    """None if the journal fails its sum. LMDB checks nothing, and a line that is damaged or lost
-    could bring back what was removed.
+    """Returns the entries that belong to no region, or None if the journal's checksum is wrong.
+    LMDB verifies nothing itself, and a damaged or lost entry could bring back removed blocks.
     """
     head, total, cursor = {}, 0, reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -287,7 +302,9 @@ def _checked_head(reading: lmdb.Transaction) -> Head | None:
 
 
 def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) -> Future[_R]:
-    """The stack joins the thread. An executor would refuse work once the main thread has ended."""
+    """Runs `work(argument)` on a new thread, which `stack` joins. An executor is not used, because
+    it refuses work once the main thread has ended.
+    """
     result = Future[_R]()
 
     def run() -> None:
@@ -303,7 +320,9 @@ def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) 
 
 
 def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, memoryview]]:
-    """It walks from the first line, as the sum does. A seek would trust unchecked pages."""
+    """Yields the entries whose keys begin with `letter`. The scan starts at the first entry, like
+    the checksum's scan, because a seek would rely on unverified pages.
+    """
     cursor = reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
         if key[:1] == letter:
@@ -311,7 +330,9 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """All regions. A piece ends only between multiples of `step`."""
+    """Yields the entries of all regions in chunks, never splitting an aligned group of `step`
+    regions.
+    """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
 
@@ -340,7 +361,8 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            while found and bytes(cursor.key()).startswith(key):  # no key begins with another
+            # No stored key is a prefix of another, so a full key deletes only its own entry.
+            while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()
             if value is not None:
@@ -350,12 +372,12 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
 
 
 def read_journal(folder: Path) -> dict[bytes, bytes]:
-    """All of a journal, also while a node writes it. Raises DiskUnavailable."""
+    """Returns all entries of a journal, even while a node writes it. Raises DiskUnavailable."""
     path = folder / "journal"
     try:
         _refuse_if_cut(path)
         table = lmdb.open(str(path), readonly=True, create=False)
-        table.reader_check()  # readers that were killed give their places back
+        table.reader_check()  # This frees the reader slots of processes that were killed.
         with contextlib.closing(table), table.begin() as reading:
             return {bytes(key): bytes(value) for key, value in reading.cursor()}
     except (lmdb.Error, OSError) as error:

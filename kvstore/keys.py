@@ -1,10 +1,10 @@
-"""The keys of token blocks, of ids and of names, in the namespace of a `BlockSpec`.
+"""Computes block keys from tokens, ids or names, in the namespace of a `BlockSpec`.
 
     root ──chain over tokens──> Keys
 
-A key says everything its bytes depend on, so equal keys mean equal KV: in any process, on any
-machine, in any version of this package (`docs/block-format.md` has the layouts, golden vectors in
-the tests pin them). Python's own `hash()` takes no part. Pure values: any thread.
+A key hashes everything that its block depends on, so equal keys mean equal KV in any process, on
+any machine and in any release. `docs/block-format.md` specifies the format, and golden vectors in
+the tests pin it. Python's own `hash()` is never used. Everything here is thread-safe.
 """
 
 from __future__ import annotations
@@ -22,29 +22,31 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import CHAIN_BYTES, BlockSpec, check_int, check_salt, check_shard, utf8
 from kvstore.types import KEY_BYTES, BlockKey
 
-EXTRA_BYTES_MAX: Final = 1 << 20  # extra keys of one block, with their lengths
+# One block's extra keys, including their length prefixes, may total this many bytes.
+EXTRA_BYTES_MAX: Final = 1 << 20
 ID_MAX: Final = (1 << 64) - 1
 
 _SALT_TAG: Final = b"kvstore.salt.v1"
-_BLOCK_TAG: Final = b"kvstore.block.v1"  # as in cpp/values/chain.cc; here for XXH3
+# XXH3 keys are computed in Python, with the same tag as in cpp/values/chain.cc.
+_BLOCK_TAG: Final = b"kvstore.block.v1"
 
 TokenIds = Sequence[int] | npt.NDArray[Any] | Any
-"""Integers from 0 to 2^32 - 1: a sequence, an integer array, or a tensor on the CPU."""
+"""Token ids are integers from 0 to 2^32 - 1, in a sequence, an array or a CPU tensor."""
 
 Extra = Sequence[bytes | Sequence[bytes] | None]
-"""Per full block: nothing, one extra key, or several."""
+"""Each full block has None, one extra key, or a sequence of extra keys."""
 
 
 # ---- keys ----------------------------------------------------------------------------------------
 
 
 class Keys:
-    """Immutable row of block keys, in order: 32 bytes each, 28 of hash and 4 of shard.
+    """An immutable sequence of block keys. Each key has 28 bytes of hash and 4 that name the shard.
 
-    `version` is the namespace's when the keys were made; a store that was cleared since refuses to
-    put under them. `namespace_id` is their spec's, None if made from bytes or an array: stores of
-    another namespace refuse them. `keys[i]` is a `BlockKey`; `keys[a:b]`, `keys[mask]` and
-    `keys[[i, j]]` are Keys; `np.asarray(keys)` is (n, 32) uint8.
+    `version` is the namespace's version when the keys were made, and a store that was cleared since
+    then refuses to put them. Stores of another namespace refuse the keys too, unless they were made
+    from bytes or an array and so have no `namespace_id`. `keys[i]` is a `BlockKey`; `keys[a:b]`,
+    `keys[mask]` and `keys[[i, j]]` are Keys; `np.asarray(keys)` is (n, 32) uint8.
     """
 
     __slots__ = ("_array", "_namespace_id", "_version")
@@ -70,27 +72,32 @@ class Keys:
             keys = given.tobytes()
         if len(keys) % KEY_BYTES:
             raise InvalidArgument(f"keys have {len(keys)} bytes; a key has {KEY_BYTES}")
-        self._array = np.frombuffer(keys, np.uint8).reshape(-1, KEY_BYTES)  # read-only: over bytes
+        # The array is read-only because it is backed by a bytes object.
+        self._array = np.frombuffer(keys, np.uint8).reshape(-1, KEY_BYTES)
         self._version = check_int("version", version, 0, ID_MAX)
         self._namespace_id = namespace_id
 
     @property
     def array(self) -> npt.NDArray[np.uint8]:
-        """(n, 32) uint8, read-only, not copied."""
+        """Returns the keys as a read-only (n, 32) uint8 array, without copying."""
         return self._array
 
     @property
     def version(self) -> int:
-        """Version of the namespace these keys were made under."""
+        """Returns the version that the namespace had when these keys were made."""
         return self._version
 
     @property
     def namespace_id(self) -> bytes | None:
-        """The `namespace_id` of the spec they were made for, if that is known."""
+        """Returns the id of the namespace that these keys were made for, or None if it is
+        unknown.
+        """
         return self._namespace_id
 
     def with_rank(self, rank: int, world_size: int) -> Keys:
-        """The keys of the same blocks' shards at another rank: computed, not hashed."""
+        """Returns the keys of the same blocks for another rank, without hashing the tokens
+        again.
+        """
         check_shard(rank, world_size)
         keys = self._array.copy()
         keys[:, CHAIN_BYTES:] = np.frombuffer(_shard(rank, world_size), np.uint8)
@@ -117,8 +124,8 @@ class Keys:
             return NotImplemented
         return self._version == other._version and np.array_equal(self._array, other._array)
 
-    # As arrays, they are not hashed; the type that object gives this name knows no None.
-    __hash__ = None  # type: ignore[assignment]  # as Python has it for what is compared by value
+    # Keys compare by value and are unhashable, like NumPy arrays.
+    __hash__ = None  # type: ignore[assignment]  # The stub of `object` does not allow None.
 
     def __array__(
         self, dtype: npt.DTypeLike | None = None, copy: bool | None = None
@@ -143,14 +150,15 @@ def make_keys(
     parent: bytes | None = None,
     version: int = 0,
 ) -> Keys:
-    """Keys of the full blocks of `token_ids`: key i names everything up to the end of block i.
+    """Returns the keys of the full blocks of `token_ids`. Key i hashes all tokens through block i.
 
-    A partial last block gets no key. `salt` keeps requests apart that must not share; b"" is none.
-    `extra` has one item per full block: None, bytes, or a list of bytes (an image's digest, an
-    adapter); None and an empty list are alike, b"" is a key of its own. `parent` continues a chain:
-    the key (or its first 28 bytes) of the block before; its salt is in it already.
+    salt: requests with different salts share no blocks; b"" means no salt.
+    extra: None, bytes or a list of bytes for each full block, such as an image's digest or an
+        adapter. None equals an empty list, but b"" counts as an extra key.
+    parent: the previous block's key (or its first 28 bytes), to continue a chain. It already
+        includes the salt.
 
-    Raises InvalidArgument naming the position and value of what is no token id.
+    Raises InvalidArgument with the position and value of an invalid token id.
     """
     tokens = _row("token", token_ids, np.uint32)
     num_blocks = len(tokens) // spec.block_tokens
@@ -165,19 +173,19 @@ def make_keys(
 
 
 def keys_from_ids(spec: BlockSpec, ids: TokenIds, *, version: int = 0) -> Keys:
-    """Keys of ids (0 to 2^64 - 1) that each stand for a block and everything before it.
+    """Returns keys for ids (0 to 2^64 - 1), each of which identifies a block and its whole prefix.
 
-    For traces, and engines that have hashed their blocks already. Always SHA-256; never equal to
-    keys of tokens or text.
+    This suits traces, and engines that have already hashed their blocks. The keys always use
+    SHA-256, and never equal keys made from tokens or names.
     """
     keys = _core.id_keys(spec.root, _row("id", ids, np.uint64), spec.rank, spec.world_size)
     return Keys(keys, version, spec.namespace_id)
 
 
 def text_keys(spec: BlockSpec, names: list[Any]) -> bytes:
-    """Keys (32 bytes each) of names of 1 to 512 bytes; a str counts as its UTF-8.
+    """Returns the concatenated 32-byte keys for names of 1 to 512 bytes. A str is encoded as UTF-8.
 
-    Names are compared byte for byte: no normalisation, no case folding. Always SHA-256.
+    Names are always hashed with SHA-256, without normalisation or case folding.
     """
     try:
         return _core.text_keys(spec.root, names, spec.rank, spec.world_size)
@@ -207,7 +215,7 @@ def _chain_start(spec: BlockSpec, salt: bytes, parent: bytes | None) -> bytes:
 def _chain_keys_xxh3(
     spec: BlockSpec, parent: bytes, tokens: npt.NDArray[np.uint32], extra: list[bytes | None]
 ) -> bytes:
-    import xxhash  # only who asks for it loads it
+    import xxhash  # The import is deferred, because most specs use SHA-256.
 
     count, shard = _u32(spec.block_tokens), _shard(spec.rank, spec.world_size)
     words, step = tokens.tobytes(), 4 * spec.block_tokens
@@ -220,7 +228,7 @@ def _chain_keys_xxh3(
 
 
 def _row(what: str, values: TokenIds, dtype: type[Any]) -> npt.NDArray[Any]:
-    """One contiguous row of integers, whatever it was."""
+    """Converts a sequence, array or tensor of integers to a contiguous array of `dtype`."""
     if isinstance(values, list | tuple | range):
         pack = _core.pack_tokens if dtype is np.uint32 else _core.pack_ids
         return np.frombuffer(pack(values), dtype)
@@ -228,22 +236,24 @@ def _row(what: str, values: TokenIds, dtype: type[Any]) -> npt.NDArray[Any]:
 
 
 def _integers(what: str, values: Any, highest: int) -> npt.NDArray[Any]:
-    """A one-dimensional array of integers in range, or InvalidArgument."""
+    """Returns `values` as a 1-D array of integers from 0 to `highest`, or raises
+    InvalidArgument.
+    """
     kind = type(values).__name__
     if isinstance(values, str | bytes | bytearray):
         raise InvalidArgument(f"{what}s are a {kind}; pass a list or array of integers")
     try:
         given = np.asarray(values)
-    except (TypeError, ValueError, RuntimeError) as error:  # as of a tensor on a device
+    except (TypeError, ValueError, RuntimeError) as error:  # A GPU tensor raises here, for example.
         raise InvalidArgument(f"{what}s are a {kind} that numpy cannot read: {error}") from None
-    if given.ndim == 0:  # None, a number, an iterator
+    if given.ndim == 0:  # NumPy turns None, a number or an iterator into a 0-D array.
         raise InvalidArgument(f"{what}s are a {kind}; pass a list or array of integers")
     if given.ndim != 1:
         raise InvalidArgument(f"{what}s are a {kind} of shape {given.shape}; pass one dimension")
     if given.dtype.kind in "iu":
         bad = np.flatnonzero((given < 0) | (given > highest))
     else:
-        bad = np.arange(given.size)  # none, where there is nothing at all
+        bad = np.arange(given.size)  # A non-integer dtype is accepted only if the array is empty.
     if bad.size:
         value = given[bad[0]]
         value = value.item() if isinstance(value, np.generic) else value
@@ -255,7 +265,7 @@ def _integers(what: str, values: Any, highest: int) -> npt.NDArray[Any]:
 
 
 def _pack_extra(extra: Extra, num_blocks: int) -> list[bytes | None]:
-    """Per block its extra keys as they enter the message: each behind its length."""
+    """Serialises each block's extra keys for hashing, with a length prefix before each key."""
     given: object = extra
     if isinstance(given, str | bytes) or not isinstance(given, Sequence):
         raise InvalidArgument(f"extra is a {type(extra).__name__}; pass a list, an item per block")

@@ -1,5 +1,5 @@
-"""The memory of a store in this process, its threads and its SSD tier: what `kvstore.open` and
-`kvstore node` have in common.
+"""Creates a node in this process, with its pool, threads and SSD tier. Both `kvstore.open` and
+`kvstore node` use this module.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ if TYPE_CHECKING:
 
 
 def look_for_ucx() -> None:
-    """The system's has RDMA; where there is none, the extra [ucx] brings one without."""
-    # UCX logs among a program's own output by default. A loaded one would warn of the variable.
+    """Points the core at the UCX of the [ucx] extra. That build lacks RDMA, so it is only used if
+    the system has no UCX.
+    """
+    # UCX logs to stdout by default, where it would mix with the program's output.
+    # A UCX that is already loaded would warn that UCX_LOG_FILE is unused.
     if b"/libucs" not in Path("/proc/self/maps").read_bytes():
         os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")
@@ -36,10 +39,11 @@ def make_node(
 ) -> tuple[_core.Node, Journal | None]:
     """Opens a node, to which stores attach or which a server serves.
 
-    The core gets each of its options that `options` or `daemon` (those of `kvstore node`) has under
-    the same name. An SSD tier is restored from its journal, and `say` is called when a disk fails.
-    In a cluster, its blocks are served only after a master has said what was cleared meanwhile.
-    `claim_pool` returns the descriptors of a kept pool, which the node closes.
+    Each core option is taken from the attribute of the same name in `options` or in `daemon` (the
+    options of `kvstore node`). An SSD tier is restored from its journal, and `say` is called when a
+    disk fails. In a cluster, restored blocks are served only after a master has reported the clears
+    that the node missed. `claim_pool` returns the file descriptors of a pool preserved for a warm
+    restart, which the node closes.
     """
     given = {
         name: getattr(source, name)

@@ -1,4 +1,4 @@
-"""Passes on what the core's threads have to say, also while nobody calls a store."""
+"""Forwards log messages from the core's threads to Python's logging, even while stores are idle."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ _log = logging.getLogger("kvstore")
 
 
 def log_notices() -> None:
-    """Logs those that are waiting."""
+    """Logs the messages that the C++ core has queued."""
     for level, words in _core.take_notices():
         getattr(_log, level)("%s", words)
 
 
 @functools.cache
 def follow_notices() -> None:
-    """Starts one thread for this process. Otherwise a notice is logged by the next call."""
+    """Starts the process's one thread that logs the core's messages. Without this thread, they are
+    only logged by the next call of a store.
+    """
     threading.Thread(target=_follow, name="kvstore-notices", daemon=True).start()
 
 
 def _follow() -> None:
     while True:
-        time.sleep(POLL_S)  # A daemon thread must not be waiting in the core when Python exits.
+        # The thread polls, because a daemon thread must not block in C++ when Python exits.
+        time.sleep(POLL_S)
         log_notices()
 
 

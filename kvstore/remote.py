@@ -1,4 +1,4 @@
-"""Connecting to a node or a master, and the secrets that go with it."""
+"""Connects to a node or a master, and manages the connection's token and secret salt."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Remote:
-    """One connection. Its token follows its file until it is closed."""
+    """Holds a store's connection to a node or cluster, and reloads its token file until closed."""
 
     def __init__(self, address: str, spec: BlockSpec, options: ConnectOptions) -> None:
         if options.transport == "ucx":
@@ -48,12 +48,14 @@ class Remote:
         self.warn_of_salt()
 
     def close(self) -> None:
-        """Its store closes."""
+        """Stops watching the token file. The store calls this when it closes."""
         self._token.close()
         self.warn_of_salt()
 
     def warn_of_salt(self) -> None:
-        """Logs once that the salt has been sent. A cluster's nodes are connected to as needed."""
+        """Warns once if the secret salt was sent to an old server. This can happen during any call,
+        because a cluster's nodes are connected on demand.
+        """
         if self._salted is not None and self._salted.salt_sent():
             self._salted = None
             _log.warning(
@@ -64,7 +66,9 @@ class Remote:
 
 
 def first_answer(addresses: str, ask: Callable[[str], T]) -> T:
-    """Asks the masters of "HOST:PORT,HOST:PORT" in turn, while they are unavailable."""
+    """Calls `ask` on each address of "HOST:PORT,HOST:PORT", and returns the first answer. Raises
+    NodeUnavailable if no server answers.
+    """
     reasons = []
     for address in [addresses] if "/" in addresses else addresses.split(","):
         try:

@@ -1,8 +1,8 @@
-"""The memory that nodes and masters need beside the blocks themselves.
+"""Estimates the memory that nodes and masters need in addition to the blocks themselves.
 
-This is the one formula behind docs/operations.md, `kvstore doctor` and the Helm chart, whose
-files/sizing.json `python docs/generate.py` writes. tests/cluster/test_sizing.py holds it against
-measurements. All sizes are in bytes.
+docs/operations.md, `kvstore doctor` and the Helm chart all use these formulas; `python
+docs/generate.py` writes the chart's files/sizing.json. tests/cluster/test_sizing.py compares them
+with measurements. All sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -10,30 +10,34 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-# Python, named chains, the logs of changes, connections and the SSD's read buffers.
+# A node needs this for Python, registered prefixes, change logs, connections and SSD read buffers.
 NODE_BYTES: Final = 1 << 30
-DISK_BYTES: Final = 512 << 20  # for each disk: regions that are not written yet, and reads
-MASTER_BYTES: Final = 512 << 20  # Python, gRPC, connections, and the reports under way
-# A node or a client over UCX keeps these for each RDMA NIC.
-RDMA_NIC_BYTES: Final = 64 << 20  # its two workers' queues
-RDMA_PEER_BYTES: Final = 1 << 20  # for each process that it is connected to
+DISK_BYTES: Final = 512 << 20  # Each disk needs this much for unwritten regions and reads.
+# A master needs this much for Python, gRPC, connections and reports in flight.
+MASTER_BYTES: Final = 512 << 20
+# A node or UCX client needs this much per RDMA NIC, for the queues of its two workers.
+RDMA_NIC_BYTES: Final = 64 << 20
+RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA NIC also needs this much per connected process.
 
-# A node keeps these for each shard.
-DRAM_SHARD_BYTES: Final = 300  # its entry, its slot's header and its place in the eviction order
-MANIFEST_SHARD_BYTES: Final = 100  # while a kept pool changes hands
-SSD_SHARD_BYTES: Final = 270  # 200 after a start, whose index nodes malloc does not give back
-CHECKSUM_BYTES: Final = 4  # in each of those three
+# Each shard in DRAM costs this much for its table entry, slot header and eviction order.
+DRAM_SHARD_BYTES: Final = 300
+MANIFEST_SHARD_BYTES: Final = 100  # A warm restart temporarily needs this much per shard.
+# A shard on SSD costs up to this much DRAM: 200 bytes after a start, plus what malloc retains.
+SSD_SHARD_BYTES: Final = 270
+# Each of a shard's checksums adds this much to each per-shard cost above.
+CHECKSUM_BYTES: Final = 4
 
-# A master keeps these for each block.
-INDEX_BLOCK_BYTES: Final = 112  # with up to two replicas of shards, and why another block has gone
-LIST_BYTES: Final = 16  # for more of them
+# A master's index needs this much per block, for two locations and an eviction record.
+INDEX_BLOCK_BYTES: Final = 112
+LIST_BYTES: Final = 16  # A block with more than two locations needs a list of them.
 LISTED_SHARD_BYTES: Final = 8
-PLAN_BLOCK_BYTES: Final = 170  # under `adaptive`, also on a node without a master
+# The adaptive policy needs this much per block, on a master or a standalone node.
+PLAN_BLOCK_BYTES: Final = 170
 
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20
-PAGE_ENTRY_BYTES: Final = 8  # of a page table, on the host and on a GPU
-DRIVER_PAGE_BYTES: Final = 32  # that NVIDIA's driver keeps for each pinned 4 KiB, at least
+PAGE_ENTRY_BYTES: Final = 8  # A page table entry has this size on both the host and a GPU.
+DRIVER_PAGE_BYTES: Final = 32  # NVIDIA's driver uses at least this much per pinned 4 KiB page.
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,29 +50,31 @@ class BlockShape:
 
 
 def reference_shape(block_tokens: int = 16) -> BlockShape:
-    """Llama-70B in 16 bits at TP 8: 80 layers, and one head of 128 on each rank."""
+    """Returns the block shape of 16-bit Llama-70B at TP 8: 80 layers, and one KV head of dimension
+    128 per rank.
+    """
     return BlockShape(block_tokens * 160 * 128 * 2, checksums=160, ranks=8)
 
 
 def page_table_bytes(pool_bytes: int, page_bytes: int = PAGE_BYTES) -> int:
-    """For each process that maps all of a pool."""
+    """Returns the size of the page tables in each process that maps the whole pool."""
     return pool_bytes // page_bytes * PAGE_ENTRY_BYTES
 
 
 def dram_bookkeeping_bytes(shape: BlockShape, pool_bytes: int, *, kept: bool = True) -> int:
-    """For a full pool. One that is `kept` over a restart has a manifest meanwhile."""
+    """Returns the metadata size of a full pool. `kept` adds the manifest of a warm restart."""
     checksums = CHECKSUM_BYTES * shape.checksums
     manifest = MANIFEST_SHARD_BYTES + checksums if kept else 0
     return pool_bytes // shape.shard_bytes * (DRAM_SHARD_BYTES + checksums + manifest)
 
 
 def ssd_bookkeeping_bytes(shape: BlockShape, ssd_bytes: int) -> int:
-    """For full disks of this size in all. It holds during a start too."""
+    """Returns the DRAM needed to index full disks of this total size, including during startup."""
     return _on_ssd(shape, ssd_bytes) * (SSD_SHARD_BYTES + CHECKSUM_BYTES * shape.checksums)
 
 
 def node_bytes(shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, disks: int = 0) -> int:
-    """What a node needs beside its pool, with page tables for small pages."""
+    """Returns the memory that a node needs in addition to its pool, assuming 4 KiB pages."""
     fixed = NODE_BYTES + disks * DISK_BYTES + page_table_bytes(pool_bytes)
     return (
         fixed + dram_bookkeeping_bytes(shape, pool_bytes) + ssd_bookkeeping_bytes(shape, ssd_bytes)
@@ -78,7 +84,7 @@ def node_bytes(shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, disks: in
 def index_bytes(
     shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, *, adaptive: bool = True
 ) -> int:
-    """What a full node adds to each master. Replicas cost less than other blocks."""
+    """Returns the memory that one full node costs each master. Replicated blocks cost less."""
     each = INDEX_BLOCK_BYTES
     if adaptive:
         each += PLAN_BLOCK_BYTES
@@ -88,5 +94,5 @@ def index_bytes(
 
 
 def _on_ssd(shape: BlockShape, ssd_bytes: int) -> int:
-    """Shards begin at whole pages there."""
+    """Returns how many shards fit on the SSD, where each is padded to whole pages."""
     return ssd_bytes // (shape.shard_bytes + -shape.shard_bytes % PAGE_BYTES)

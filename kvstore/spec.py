@@ -1,8 +1,8 @@
-"""What all blocks of a store have in common, and the namespace that follows from it.
+"""Defines `BlockSpec`, which describes a store's blocks and determines their namespace.
 
     BlockSpec ──canonical record──SHA-256──> namespace_id ──> root, where the chains of keys start
 
-`docs/block-format.md` has the layouts. Pure values: any thread.
+`docs/block-format.md` specifies the formats. The classes are immutable and thread-safe.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from kvstore import _core
 from kvstore.config import as_int, set_ints
 from kvstore.errors import InvalidArgument
 
-CHAIN_BYTES: Final = 28  # the chain hash in a key; the other 4 are the shard
-FIELD_BYTES_MAX: Final = 1024  # of one string of a spec, and of a salt
+CHAIN_BYTES: Final = 28  # A key is 28 bytes of chain hash, followed by 4 that name the shard.
+FIELD_BYTES_MAX: Final = 1024  # This limit applies to each string in a spec, and to a salt.
 BLOCK_BYTES_MAX: Final = 1 << 40
-COUNT_MAX: Final = 1 << 20  # layers, heads, head size, tokens of a block
-WORLD_SIZE_MAX: Final = (1 << 16) - 1  # two bytes of the key
+COUNT_MAX: Final = 1 << 20  # This limit applies to layers, kv_heads, head_dim and block_tokens.
+WORLD_SIZE_MAX: Final = (1 << 16) - 1  # The world size must fit in two bytes of the key.
 OPAQUE_PART_BYTES: Final = 1 << 20
-PART_BYTES_MIN: Final = 2 << 10  # heads join until a part has this much
+# KV heads are grouped until a checksummed part has at least this many bytes.
+PART_BYTES_MIN: Final = 2 << 10
 
 _DTYPES_BY_BYTES: Final = {
     1: "bool int8 uint8 float8_e4m3fn float8_e4m3fnuz float8_e5m2 float8_e5m2fnuz",
@@ -46,17 +47,18 @@ _DTYPE_MEANT: Final = {
 }
 HASHES: Final = ("sha256", "xxh3-128")
 
-_RECORD_TAG: Final = b"kvstore.namespace\x01"  # the last byte is the record's version
+_RECORD_TAG: Final = b"kvstore.namespace\x01"  # The last byte is the record's format version.
 _RECORD_FIELDS: Final = (
     *("model", "weights", "adapter", "dtype", "layout", "layers", "kv_heads", "head_dim"),
     *("block_tokens", "tenant", "salt", "hash", "block_bytes"),
 )
 _NUMBERS: Final = ("layers", "kv_heads", "head_dim", "block_tokens", "block_bytes")
 _ROOT_TAG: Final = b"kvstore.root.v1"
-OWN_NAMESPACE: Final = bytes(32)  # by which a node looks at itself: no record has this digest
-# With that of tools and other nodes, which put nothing either.
+# A node inspects itself through this namespace id, which no real record hashes to.
+OWN_NAMESPACE: Final = bytes(32)
+# These internal namespaces hold no blocks; tools and peer nodes connect under the second one.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
-# The tools put only probes under these names, so no list shows them.
+# Tools store only test blocks under these model names, so listings hide them.
 DOCTOR_MODEL: Final = "kvstore doctor"
 CHECK_MODEL: Final = "kvstore connection check"
 OWN_MODELS: Final = (DOCTOR_MODEL, CHECK_MODEL)
@@ -65,25 +67,25 @@ _FROM_GEOMETRY: Final = -1
 
 @dataclass(frozen=True, slots=True)
 class PartLayout:
-    """How a block is cut into parts, each with a checksum: equal cuts, the last may be shorter.
+    """Describes how a block is split into checksummed parts of equal size; the last may be shorter.
 
-    Parts go layer, K | V, head: a part is `heads` neighbouring heads of one layer's K or V. Opaque
-    blocks know no heads (0).
+    Parts are ordered by layer, K | V and head. Each holds `heads` adjacent heads of one layer's K
+    or V. For opaque blocks, `heads` is 0.
     """
 
     part_bytes: int
     heads: int
 
     def count(self, block_bytes: int) -> int:
-        """Parts of a block of this many bytes."""
+        """Returns the number of parts in a block of this size."""
         return -(-block_bytes // self.part_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class BlockSpec:
-    """The model and layout of a store's KV blocks.
+    """Describes the model and layout of a store's KV blocks.
 
-    Every field but `rank` and `world_size` enters the namespace: change one and no key matches.
+    All fields except `rank` and `world_size` define the namespace: if one changes, no key matches.
 
     model, adapter: the names of the model and of its LoRA adapter.
     weights: a fingerprint of the weights, so that a fine-tune of the same name does not match.
@@ -121,10 +123,11 @@ class BlockSpec:
     salt: bytes = b""
     hash: str = "sha256"
     block_bytes: int | None = _FROM_GEOMETRY
-    namespace_id: bytes = field(init=False, repr=False, compare=False)  # 32 bytes
-    root: bytes = field(init=False, repr=False, compare=False)  # 28 bytes: where chains start
+    namespace_id: bytes = field(init=False, repr=False, compare=False)
+    # Every hash chain of the namespace starts from this 28-byte root.
+    root: bytes = field(init=False, repr=False, compare=False)
+    # The axes of a block are layer, K | V, head, token and element.
     block_shape: tuple[int, ...] | None = field(init=False, repr=False, compare=False)
-    # layer, K | V, head, token, element; None if opaque, or in an order of its own (layout)
 
     def __post_init__(self) -> None:
         set_ints(self)
@@ -178,12 +181,12 @@ class BlockSpec:
 
     @property
     def opaque(self) -> bool:
-        """Whether the spec has no geometry, so that blocks are plain bytes."""
+        """Returns whether the spec has no layers or heads, so that blocks are plain bytes."""
         return not (self.layers or self.kv_heads or self.head_dim)
 
     @property
     def heads_per_rank(self) -> int:
-        """KV heads in one rank's block (0 if opaque)."""
+        """Returns the number of KV heads in one rank's block, or 0 if the spec is opaque."""
         if self.opaque:
             return 0
         return max(1, self.kv_heads // self.world_size)
@@ -194,8 +197,8 @@ class BlockSpec:
 
     @property
     def parts(self) -> PartLayout:
-        """How a block is cut into checksummed parts. A part has the fewest heads that make 2 KiB,
-        or all heads of a layer's K or V. Opaque blocks have parts of 1 MiB.
+        """Returns how a block is split into checksummed parts. A part has the fewest heads that
+        reach 2 KiB, and at most all heads of a layer's K or V. Opaque blocks have parts of 1 MiB.
         """
         if self.opaque:
             return PartLayout(OPAQUE_PART_BYTES, heads=0)
@@ -207,12 +210,12 @@ class BlockSpec:
         return PartLayout(heads * self._head_bytes, heads)
 
     def canonical(self) -> bytes:
-        """The namespace record: its SHA-256 is `namespace_id`. Layout in docs/block-format.md."""
+        """Returns the namespace record, whose SHA-256 is `namespace_id` (docs/block-format.md)."""
         record = _RECORD_TAG
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
             if name == "block_bytes" and not self.opaque:
-                value = b""  # follows from the rest and the world size
+                value = b""  # The size is omitted, because it varies with the world size.
             elif value is None:
                 value = b"any"
             elif isinstance(value, int):
@@ -223,12 +226,14 @@ class BlockSpec:
         return record
 
     def public_record(self) -> bytes:
-        """The record with "?" in place of a secret salt."""
+        """Returns the namespace record with "?" in place of a secret salt."""
         return (replace(self, salt=b"?") if self.salt else self).canonical()
 
     @staticmethod
     def describe(record: bytes) -> dict[str, str]:
-        """The fields of a namespace record that say something, as text; none if it is no record."""
+        """Returns the non-empty fields of a namespace record as text, or {} if it is not a
+        record.
+        """
         told: dict[str, str] = {}
         rest = record.removeprefix(_RECORD_TAG)
         if rest == record:
@@ -247,7 +252,9 @@ class BlockSpec:
 
     @staticmethod
     def described(told: Mapping[str, str], world_size: int = 1) -> BlockSpec:
-        """The spec that `describe` has told of. One with a salt is another: its salt is secret."""
+        """Rebuilds a spec from the result of `describe`. A secret salt cannot be recovered, so a
+        salted spec comes back with a different namespace.
+        """
         fields: dict[str, Any] = {
             name: int(text) if name in _NUMBERS else text
             for name, text in told.items()
@@ -267,7 +274,7 @@ class BlockSpec:
 
 
 def check_int(name: str, value: object, lowest: int, highest: int) -> int:
-    """The value as an int, if it is an integer in range; else InvalidArgument."""
+    """Returns the value as an int. Raises InvalidArgument unless it is an integer in range."""
     value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f"{name} is {value!r}; pass an int")
@@ -277,13 +284,13 @@ def check_int(name: str, value: object, lowest: int, highest: int) -> int:
 
 
 def check_shard(rank: int, world_size: int) -> None:
-    """InvalidArgument if there is no such rank."""
+    """Raises InvalidArgument if `world_size` or `rank` is out of range."""
     check_int("world_size", world_size, 1, WORLD_SIZE_MAX)
     check_int("rank", rank, 0, world_size - 1)
 
 
 def utf8(name: str, text: str) -> bytes:
-    """The text's UTF-8, or InvalidArgument where it has none."""
+    """Encodes the text as UTF-8. Raises InvalidArgument if it contains a lone surrogate."""
     try:
         return text.encode()
     except UnicodeEncodeError as error:
@@ -300,7 +307,7 @@ def _check_dtype(dtype: object) -> None:
         meant = _DTYPE_MEANT.get(meant, meant)
         hint = f"did you mean {meant!r}? " if meant in DTYPE_BYTES else ""
         raise InvalidArgument(f"dtype is {dtype!r}; {hint}use one of {', '.join(DTYPE_BYTES)}")
-    # numpy's types have a __name__, its dtypes a name; torch's are told by their text.
+    # NumPy dtypes have `name`, NumPy scalar types have `__name__`, and torch dtypes need str().
     name = getattr(dtype, "name", None) or getattr(dtype, "__name__", None) or str(dtype)
     name = str(name).removeprefix("torch.")
     hint = f"its name, {name!r}" if name in DTYPE_BYTES else "a str"
@@ -315,7 +322,7 @@ def _check_string(name: str, value: object) -> None:
 
 
 def check_salt(salt: object) -> None:
-    """InvalidArgument if it is no salt."""
+    """Raises InvalidArgument unless the salt is a bytes object of at most FIELD_BYTES_MAX."""
     if not isinstance(salt, bytes):
         raise InvalidArgument(f"salt is {salt!r}; pass bytes")
     if len(salt) > FIELD_BYTES_MAX:

@@ -1,9 +1,9 @@
-"""put, get and match_prefix, and what belongs to them. Read this first.
+"""Defines `Store`, with put, get, match_prefix and all other calls. Start reading here.
 
     put: reserve → write → commit | abort          get: lookup → read → release
 
-Each call turns its arguments into keys and block memories and hands them to the core, which moves
-the bytes without the interpreter. Threads: any; a store may be used from many at once.
+Each call converts its arguments to keys and descriptions of memory, and passes them to the C++
+core, which releases the GIL for waits and long copies. Many threads may use one store at once.
 """
 
 from __future__ import annotations
@@ -54,11 +54,12 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("kvstore")
 ADDRESS_BYTES_MAX = 1024
-_NEAR = ("/", "unix:", "127.", "localhost:", "[::1]:")  # addresses on this machine
+# Addresses with these prefixes are on the local host.
+_NEAR = ("/", "unix:", "127.", "localhost:", "[::1]:")
 _DEFAULT = StoreOptions()
 
 
-def open(  # the verb users know; the builtin is not used here  # noqa: A001
+def open(  # noqa: A001 - users expect this name, and the builtin is not used here
     spec: BlockSpec,
     *,
     dram: int | str = _DEFAULT.dram,
@@ -124,8 +125,8 @@ def connect(
     send_salt: bool = True,
     nics: str | None = None,
 ) -> Store:
-    """Connects to a node, or by a master's address to its whole cluster. The store has the same
-    calls as an embedded one.
+    """Connects to a node, or to a whole cluster if the address is a master's. The store has the
+    same calls as an embedded one.
 
     address: "10.0.0.5:7400", "[::1]:7400", or the path of a node's unix socket. Several masters are
         separated by commas, or share one DNS name.
@@ -155,17 +156,18 @@ def connect(
         )
     remote = Remote(address, spec, options)
     store = Store(spec, remote.native, options, address, remote=remote)
-    if why := store.transport_reason:  # a surprise on this machine, unless it was asked for
+    if why := store.transport_reason:
+        # Warn only if "auto" should have chosen shared memory, because the node is local.
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
 
 
 class Watched(NamedTuple):
-    """What `Store.watch` returns."""
+    """Holds the result of `Store.watch`."""
 
-    tiers: npt.NDArray[np.uint8]  # of each key: 0 if it is not on this host, 1 DRAM, 2 SSD
-    changed: Keys | None  # None if any key may have changed, as at the first call
+    tiers: npt.NDArray[np.uint8]  # Each key's tier is 0 (not on this host), 1 (DRAM) or 2 (SSD).
+    changed: Keys | None  # None means that any key may have changed, as on the first call.
 
 
 class Store:
@@ -187,7 +189,7 @@ class Store:
         self._native = native
         self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
-        self._place = place  # the node's address, "local" in process
+        self._place = place  # The place is the server's address, or "local" if embedded.
         self._shared = SharedShard.of(spec, self._native)
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
@@ -241,14 +243,18 @@ class Store:
         return resolve_keys(self.spec, keys)
 
     def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
-        """The keys under which these blocks are held."""
+        """Returns the keys under which the blocks are actually stored. They can differ from `keys`
+        if several ranks share one KV head.
+        """
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
 
     def _matched(
         self, keys: KeysLike, skip_blocks: int, ranks: int
     ) -> tuple[npt.NDArray[np.uint8], int, int]:
-        """The keys, the skipped blocks and the ranks of a chain, as far as a store keeps one."""
+        """Returns the validated (keys, skip_blocks, ranks) of a match, truncated to the longest
+        chain that a store keeps.
+        """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         skip_blocks = min(check_skip(skip_blocks, len(array)), most)
         array, ranks = array[:most], self._ranks(ranks)
@@ -270,8 +276,8 @@ class Store:
     ) -> PutResult:
         """Stores blocks. `keys` is the prompt's whole chain, and `blocks` starts at `skip_blocks`.
 
-        A block that is already cached gets EXISTS, and is not sent. If space runs out, a prefix of
-        the chain is stored, and so it is if the chain has more than 65,536 blocks.
+        A block that is already cached gets EXISTS, and is not sent. If space runs out, or the chain
+        has more than 65,536 blocks, only a prefix is stored.
 
         blocks: an array, tensor or buffer of shape (n, ...), or a list of n items. An item is an
             array, a buffer, or a list of arrays and (pointer, length) pairs. Arrays may be strided.
@@ -301,10 +307,10 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> Writing:
-        """A put in parts: `with store.writing(keys) as writing: writing.part(i, blocks)`.
+        """Starts a put in parts: `with store.writing(keys) as writing: writing.part(i, blocks)`.
 
-        Slots are reserved now; the blocks become readable together when the `with` ends, and
-        nothing is left of them if it raises. `block_bytes`: needed where the spec leaves it open.
+        Slots are reserved now. The blocks become readable together when the `with` block ends, and
+        nothing is stored if it raises. `block_bytes` is required if the spec has no block size.
         `node` is as in `put`.
         """
         array, version, texts = self._resolve(keys)
@@ -338,8 +344,9 @@ class Store:
         )
 
     def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
-        """Counts an `exists` that stands for a match, as an adapter's does. A `get` of a held key
-        that fails afterwards counts as unread. In a `chain` the hits end at the first miss.
+        """Adds an `exists` result to the hit statistics, for adapters that use it instead of a
+        prefix match. If a later `get` of a found key fails, it counts as a failed read. With
+        `chain`, the hits end at the first miss.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
@@ -348,9 +355,11 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Tells the adaptive policy of a chain as a match would, without waiting. If it is `saved`,
-        the blocks after `skip` only join the prompt that has named the block before them.
-        `needs_tail` says that it has windows or states, so that a part of it gives no hit.
+        """Reports a prompt to the adaptive eviction policy, as a match would, without waiting.
+
+        saved: the blocks after `skip` were put, and extend a prompt that was reported earlier.
+        needs_tail: the model has sliding windows or recurrent states, so a hit needs the prompt's
+            last blocks.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
         self._native.name_prompt(
@@ -462,7 +471,7 @@ class Store:
         """Registers an engine's paged KV cache, to save and load blocks by page number.
 
         A layer is a view with the axes page, K | V, head, token, element, or a pair (K, V) without
-        the second axis. The token axis may be two (kernel block, token). With an opaque spec, any
+        the second axis. The token axis may be split (kernel block, token). With an opaque spec, any
         axes may follow the page.
         Raises InvalidArgument, SpecMismatch.
         """
@@ -472,16 +481,18 @@ class Store:
     # ---- KV groups
 
     def match_groups(self, keys: Keys) -> GroupMatch:
-        """Which lengths of a prompt all groups, ranks and stages of a `GroupSpec` can serve,
-        whatever the tensor-parallel size of who stored them. `keys` is the prompt's whole chain.
+        """Finds the prefix lengths that are cached for all KV groups, ranks and pipeline stages of
+        a `GroupSpec`, whatever the writer's tensor-parallel size. `keys` is the prompt's whole
+        chain.
         """
         return self.match_groups_async(keys).wait()
 
     def match_groups_async(
         self, keys: Keys, *, again: bool = False, gaps: bool = False
     ) -> PendingMatch:
-        """`match_groups` in the background. With `again` the request was matched before, and the
-        store does not count it a second time. With `gaps` it also finds blocks after a missing one.
+        """Starts a `match_groups` in the background. Pass `again` for a request that was matched
+        before, so that it is not counted twice. With `gaps`, blocks after a missing one are found
+        too.
         """
         return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
 
@@ -492,11 +503,11 @@ class Store:
     def register_groups(
         self, layers: Mapping[int, Any], *, beside: GroupCache | None = None
     ) -> GroupCache:
-        """An engine's paged KV memory with several groups over one pool of pages.
+        """Registers an engine's paged KV cache in which several KV groups share one pool of pages.
 
-        layers: by the number of each group that this worker holds, its layers as `register_paged`
-        takes them. A worker that only loads may hold one run of a group's equally large layers,
-        and gives None for the others.
+        layers: maps each group number of this worker to its layers, in the form that
+            `register_paged` takes. A worker that only loads may hold a contiguous range of a
+            group's equally large layers, and passes None for the others.
         beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
         With a `GroupSpec`, a KV head that several ranks hold is stored once. Calls such as `get`
         and `match_async` then first ask the store under which key it is held.
@@ -506,10 +517,10 @@ class Store:
         keys, timeout_s = GroupKeys(self.spec), self.options.timeout_s
         return GroupCache(keys, self._native, self._transfers, timeout_s, layers, beside)
 
-    # ---- one by one
+    # ---- operations on keys
 
     def exists(self, keys: KeysLike) -> npt.NDArray[np.bool_]:
-        """Says for each key whether its block is cached. This does not count as a use."""
+        """Returns whether each key's block is cached, without changing the eviction order."""
         array = self._stored(keys)
         return np.frombuffer(self._native.exists(array), np.bool_)
 
@@ -527,15 +538,15 @@ class Store:
         valid.
         """
         removed = self._native.remove(self._stored(keys))
-        if self._shared is not None:  # A block may be held under both of its keys.
+        if self._shared is not None:  # A KV head that ranks share may be stored under two keys.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
         return removed
 
     def touch(self, keys: KeysLike) -> int:
-        """Marks a chain as recently used, its head most recently. Returns how many of its blocks
-        are cached.
+        """Marks a chain as recently used, with its first block as the most recent. Returns how many
+        of its blocks are cached.
         """
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
@@ -553,10 +564,10 @@ class Store:
         closed, its process dies or its TCP connection breaks. With `keep` it lasts until any
         store's `unpin`.
 
-        With `ttl_s` the node ends the pin after so many seconds, even if this store has gone by
-        then. This store's `unpin` ends it earlier, and its next such pin on the block replaces it,
-        so both take one `unpin`. It also ends with the node's process. Raises InvalidArgument at a
-        node before 0.5.
+        With `ttl_s`, the node ends the pin after that many seconds, even if this store is gone by
+        then. This store's `unpin` ends it earlier. Another timed pin by this store replaces it, so
+        one `unpin` is enough. A timed pin also ends with the node's process. Raises InvalidArgument
+        if the node is older than 0.5.
         """
         if ttl_s is None:
             return self._native.pin(self._stored(keys), keep)
@@ -566,12 +577,13 @@ class Store:
         return self._native.pin_for(self._stored(keys), ttl_ns, False)
 
     def unpin(self, keys: KeysLike) -> int:
-        """Ends one of this store's pins on each block. Where this store has set none, it ends the
-        block's pin with `keep`, whichever store set that. Returns how many blocks had such a pin.
+        """Releases one of this store's pins on each block. If this store has not pinned a block,
+        the block's persistent pin (`keep=True`) is released instead, whoever set it. Returns how
+        many blocks had a pin to release.
 
-        If this store's pin has ended already, by a broken connection or by another store's
-        `remove`, its `unpin` does nothing. So after a `pin` that has succeeded, the matching
-        `unpin` leaves a pin with `keep`.
+        If a broken connection or another store's `remove` has already ended this store's pin,
+        `unpin` does nothing. A successful `pin` and its matching `unpin` therefore leave a
+        persistent pin intact.
         """
         return self._native.unpin(self._stored(keys))
 
@@ -587,9 +599,10 @@ class Store:
         return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
-        """Has a cluster copy blocks to the node at this address; without one, until as many nodes
-        have them as this store's `replicas`. Returns how many of the keys are there after at most
-        `timeout` seconds; the copies go on after that, so `timeout=0` only asks for them.
+        """Copies blocks to the cluster's node at the address `node`. Without `node`, copies them
+        until they have this store's number of `replicas`. Returns how many blocks are in place
+        after at most `timeout` seconds. Copying continues afterwards, so `timeout=0` only starts
+        it.
 
         Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
         """
@@ -606,37 +619,40 @@ class Store:
             try:
                 if (held := all(self._native.exists(self._stored(keys)))) or left <= 0:
                     return held
-            except NodeUnavailable:  # it may be back before the time is over
+            except NodeUnavailable:  # The node may come back before the deadline.
                 if left <= 0:
                     raise
             time.sleep(min(pause, left))
             pause = min(2 * pause, 0.01)
 
     def clear(self) -> int:
-        """Removes all blocks of the namespace, and returns its new version. Puts under way are
-        refused as stale. So are later puts with keys made before, except in a cluster.
+        """Removes all blocks of the namespace, and returns its new version. Puts in progress are
+        refused as stale. Outside a cluster, later puts are also refused if their keys predate the
+        clear.
         """
         return self._native.clear()
 
-    # ---- looking in
+    # ---- inspection
 
     @property
     def transport(self) -> str:
-        """The data path: "local", "shm", "tcp" or "ucx". It is "none yet" until a node has
-        answered, and "cluster" where each node has its own.
+        """Returns the transport's name: "local", "shm", "tcp" or "ucx". It is "none yet" until a
+        node has answered, and "cluster" for a cluster, in which each node has its own transport.
         """
         return self._native.transport()
 
     @property
     def transport_reason(self) -> str:
-        """Why the transport is not "shm", such as an unreachable unix socket; otherwise empty. For
-        "ucx" it names the lanes, and whether reads are emulated. Once the store has been given GPU
-        memory, "GPU: " and the path of those blocks follow.
+        """Returns why shared memory is not used, such as an unreachable unix socket, or else "".
+        For "ucx", the text names the UCX lanes and says whether reads are emulated. Once the store
+        has been given GPU memory, the text ends with "GPU: " and how those blocks are moved.
         """
         return self._native.reason()
 
     def paths(self) -> tuple[NetworkPath, ...]:
-        """The paths to nodes in use that have several addresses, or all with `nics` or UCX."""
+        """Returns the network paths to the nodes in use. A node with a single address is listed
+        only if the store uses `nics` or UCX.
+        """
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
     def list(self) -> list[Listed]:
@@ -648,12 +664,13 @@ class Store:
 
     def usage(self) -> Usage:
         """Returns the current memory use and counters."""
-        counts = self._native.usage()  # a node of another version may count more, or less
+        counts = self._native.usage()  # A node of another release may have different counters.
         return Usage(**{field.name: counts.get(field.name, 0) for field in fields(Usage)})
 
     def demand(self) -> Demand:
-        """The hit ratio, the misses by cause, and the hit ratio that other sizes would have.
-        It covers all namespaces, or with a tenant's token that tenant's.
+        """Returns the hit statistics: the hit ratio, the misses by cause, and the estimated hit
+        ratio at other capacities. They cover all namespaces, or only the tenant's with a tenant
+        token.
         """
         return demand_of(self._native.demand())
 
@@ -714,7 +731,7 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
 
 
 def _matched_tokens(spec: BlockSpec) -> int:
-    """The tokens that a key of a prefix match stands for."""
+    """Returns how many tokens one key of a prefix match represents."""
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens
     return spec.groups[GroupKeys(spec).primary].block_tokens
@@ -728,7 +745,7 @@ def _check_spec(spec: BlockSpec) -> None:
 def _close_native(
     native: _core.Store, owner: int, journal: Journal | None, remote: Remote | None
 ) -> None:
-    if os.getpid() == owner:  # a forked child leaves its parent's store alone
+    if os.getpid() == owner:  # A forked child must not close its parent's store.
         if remote is not None:
             remote.close()
         try:

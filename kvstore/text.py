@@ -1,5 +1,6 @@
-"""Text files as editors, shells and spreadsheets save them: their encodings, and TOML. It also
-has the bounds on lists that people read."""
+"""Reads text and TOML files in the encodings that editors, shells and spreadsheets produce, and
+shortens lists for display.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from kvstore.errors import InvalidArgument
 
 NAMES_SHOWN: Final = 5
 ROWS_SHOWN: Final = 32
-_MARKS: Final = (  # UTF-32's mark begins as UTF-16's does
+_MARKS: Final = (  # UTF-32 is tested first, because its byte-order mark begins with UTF-16's.
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -22,12 +23,14 @@ _MARKS: Final = (  # UTF-32's mark begins as UTF-16's does
 
 
 def encoding_of(start: bytes) -> str:
-    """The codec for a file that begins with these bytes. It drops a byte-order mark."""
+    """Returns the codec for a file that begins with these bytes. The codec drops a byte-order
+    mark.
+    """
     return next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8-sig")
 
 
 def read_text(path: Path, *, errors: str = "strict") -> str:
-    """A file's text, with plain line ends. Raises InvalidArgument that names the file."""
+    """Returns a file's text with Unix line endings. Raises InvalidArgument, naming the file."""
     try:
         data = path.read_bytes()
         text = data.decode(encoding_of(data), errors)
@@ -43,7 +46,7 @@ def read_text(path: Path, *, errors: str = "strict") -> str:
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Raises InvalidArgument with the line and column of what is wrong."""
+    """Parses a TOML file. Raises InvalidArgument with the line and column of a syntax error."""
     if sys.version_info >= (3, 11):
         import tomllib
     else:
@@ -57,16 +60,16 @@ def read_toml(path: Path) -> dict[str, Any]:
             f'{path} is no TOML: {error}; sizes and text need straight quotes (dram = "64GiB"), '
             "and numbers a decimal point"
         ) from None
-    except (ValueError, RecursionError) as error:  # an endless number, or endless nesting
+    except (ValueError, RecursionError) as error:  # A number is too long, or nesting is too deep.
         raise InvalidArgument(f"{path} is no TOML: {error}") from None
 
 
 def listed(names: Sequence[str]) -> str:
-    """For example "a, b, c, d, e and 7 more"."""
+    """Joins names for display, shortening a long list to "a, b, c, d, e and 7 more"."""
     rest = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {rest:,} more" if rest > 0 else "")
 
 
 def plain_name(name: str) -> str:
-    """A column's or an option's name, whatever its letter case, spaces and hyphens."""
+    """Normalises a column or option name to snake_case, ignoring case, spaces and hyphens."""
     return "_".join(name.casefold().replace("-", " ").replace("_", " ").split())

@@ -1,6 +1,6 @@
-"""A cluster's token in the core, kept equal to its file, so that it can be rotated without a stop.
+"""Reloads authentication tokens from their files, so that they can be rotated without a restart.
 
-Threads: one a process, which looks at all token files each second and ends with the last of them.
+One thread per process rereads all token files each second, and exits when no tokens are left.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
 ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
-# Whoever records one handshake can try guesses against its HMAC, without a limit on their rate.
+# A shorter token is unsafe: one recorded handshake lets an attacker test guesses offline.
 SAFE_BYTES_MIN: Final = 16
 
 
 def check_tenant(name: object) -> str:
-    """Any name that `BlockSpec` takes for a tenant. Raises InvalidArgument."""
+    """Returns `name` if it is a valid, non-empty tenant name. Raises InvalidArgument otherwise."""
     if not isinstance(name, str) or not name:
         raise InvalidArgument(f"tenant {show(name)}; give its name, as in BlockSpec(tenant=...)")
     BlockSpec("any", block_bytes=None, tenant=name)
@@ -35,14 +35,14 @@ def check_tenant(name: object) -> str:
 
 
 def tenant_token(token: bytes, tenant: str, generation: int = 0) -> bytes:
-    """The token of this tenant in the cluster that has `token`, after `generation` revocations.
-    Raises InvalidArgument.
+    """Derives a tenant's token from the cluster's `token`. `generation` counts the tenant's
+    revocations. Raises InvalidArgument.
     """
     return _core.tenant_token(_of_cluster(token), check_tenant(tenant), generation)
 
 
 def tenant_in(token: bytes) -> str:
-    """Whose token this says that it is; empty for a cluster's."""
+    """Returns the tenant named in a token, without verifying it, or "" for a cluster token."""
     return _core.tenant_in(token).decode(errors="replace")
 
 
@@ -53,10 +53,11 @@ def _of_cluster(token: bytes) -> bytes:
 
 
 class Token:
-    """A secret, or the file of one; that is watched until this object is closed or dropped.
+    """Holds a secret, given directly or as a file. A file is watched until the Token is closed or
+    garbage-collected.
 
-    `tell(level, words)` hears of each change, why a changed file cannot be used, and of a server's
-    token that is too short. Raises InvalidArgument.
+    The callback receives (level, message) when the token changes, when its file becomes unusable,
+    and when a server's token is too short. Raises InvalidArgument.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Token:
         self._source = source.absolute() if isinstance(source, Path) else source
         self._tell, self._server = tell, server
         self._trouble = ""
-        self.secrets = self._read(source)  # The current one comes first.
+        self.secrets = self._read(source)  # The current secret comes first.
         self.native = _core.Token(*self.secrets)
         self._warn_if_short()
         if isinstance(source, Path):
@@ -90,12 +91,14 @@ class Token:
     def tenant_of(
         self, authorization: str, generation_of: Callable[[str], int | None] = lambda _: 0
     ) -> str | None:
-        """Whose token the value of this header bears: "" for the cluster's, None for nobody's.
-        `generation_of` says how often a tenant's token was revoked, or None if that is not known.
+        """Authenticates an `authorization` header. Returns the tenant's name, "" for the cluster
+        token, or None for an invalid token. `generation_of` returns how often a tenant's token was
+        revoked, or None if that is unknown.
         """
         given = authorization.encode(errors="replace")
         borne = given.removeprefix(b"Bearer ")
-        in_hex = re.fullmatch(rb"(?:[0-9a-f]{2})+", borne)  # as `bearer` writes other than ASCII
+        # `bearer` hex-encodes tokens that are not printable ASCII.
+        in_hex = re.fullmatch(rb"(?:[0-9a-f]{2})+", borne)
         tenant = tenant_in(bytes.fromhex(borne.decode()) if in_hex else borne)
         generation = generation_of(tenant) if tenant else 0
         if generation is None:
@@ -107,11 +110,11 @@ class Token:
         return None
 
     def close(self) -> None:
-        """Its file may be removed now."""
+        """Stops watching the token file, which may then be removed."""
         self._source = None
 
     def reload(self) -> None:
-        """A file that cannot be used leaves the token as it was."""
+        """Rereads the token file. If the file is unusable, the previous token stays in effect."""
         if (source := self._source) is None:
             return
         try:
@@ -135,7 +138,7 @@ class _Watcher:
         self.forget()
 
     def forget(self) -> None:
-        """A forked child has neither the thread nor any use for its parent's tokens."""
+        """Resets the watcher. A forked child needs this, since it does not inherit the thread."""
         self._lock = threading.Lock()
         self._tokens: weakref.WeakSet[Token] = weakref.WeakSet()
         self._running = False

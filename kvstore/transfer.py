@@ -1,4 +1,4 @@
-"""Calls in the background: wait for one, poll it, await it, or drain what has finished."""
+"""Defines `Transfer`, a background call that can be waited for, polled, awaited or drained."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _FOREVER_NS = (1 << 63) - 1
 _Steps = Generator[Any, None, Any]
-# Transfers whose await was cancelled, and which may still touch their memory. It spans all stores.
+# This process-wide set holds cancelled transfers that may still be using the caller's memory.
 _ending: set[Transfer[Any]] = set()
 os.register_at_fork(after_in_child=_ending.clear)
-# How far each task has come whose coroutine is a transfer itself.
+# Each asyncio task that runs a Transfer directly as its coroutine has its generator here.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
@@ -43,7 +43,7 @@ class Transfer(Generic[T]):
         *("_native", "_result", "_transfers"),
     )
 
-    _native: _core.Transfer  # set by the core, in the step that submits it
+    _native: _core.Transfer  # The core sets this attribute when it submits the transfer.
 
     def __init__(
         self,
@@ -53,26 +53,27 @@ class Transfer(Generic[T]):
     ) -> None:
         self._transfers = transfers
         self._buffers = buffers
-        self._finish: Callable[[_core.Transfer], T] | None = finish  # None once it is collected
+        # _finish builds the result, and becomes None once the transfer is collected.
+        self._finish: Callable[[_core.Transfer], T] | None = finish
         self._result: T | None = None
         self._error: KvstoreError | None = None
 
     @property
     def id(self) -> int:
-        """Its number in the store, from 1."""
+        """Returns the transfer's sequence number within its store, starting at 1."""
         return self._native.id
 
     @property
     def seconds(self) -> float:
-        """The time from its start to its end, or until now."""
+        """Returns how long the transfer took, or how long it has been running."""
         return self._native.elapsed_ns / 1e9
 
     def done(self) -> bool:
-        """Whether it has ended, so that the caller may use its buffers again."""
+        """Returns whether the transfer has ended, so that the caller may reuse its buffers."""
         return self._native.done
 
     def cancel(self) -> None:
-        """Requests an early end, which follows soon. Blocks that were not moved are CANCELLED."""
+        """Asks the transfer to stop, without waiting. Blocks that were not moved are CANCELLED."""
         self._transfers.native.cancel(self._native)
 
     def wait(self, timeout: float | None = None) -> T:
@@ -85,7 +86,7 @@ class Transfer(Generic[T]):
         if self._finish is not None:
             try:
                 done = self._transfers.native.wait(self._native, nanos)
-            except BaseException:  # A signal handler has raised it.
+            except BaseException:  # A signal handler raised an exception, as on Ctrl-C.
                 self._abandon_now()
                 raise
             if not done:
@@ -98,7 +99,7 @@ class Transfer(Generic[T]):
 
     def _collect(self) -> None:
         with self._transfers.lock:
-            if self._finish is not None:  # else another thread was quicker
+            if self._finish is not None:  # Another thread may have collected the result first.
                 try:
                     self._result = self._finish(self._native)
                 except KvstoreError as error:
@@ -106,12 +107,12 @@ class Transfer(Generic[T]):
                 self._finish = None
         buffers, self._buffers = self._buffers, None
         if buffers is not None:
-            buffers.release()  # finalizers may run here: no lock is held
+            buffers.release()  # Releasing may run finalizers, so it happens outside the lock.
 
     def __await__(self) -> Generator[Any, None, T]:
         try:
             yield from self._until_done()
-        except GeneratorExit:  # No loop will run it again.
+        except GeneratorExit:  # The coroutine is being closed, so cleanup must block, not yield.
             self._abandon_now()
             raise
         except BaseException as error:
@@ -127,17 +128,20 @@ class Transfer(Generic[T]):
                 self._transfers.forget(future)
 
     def _abandon_now(self) -> None:
-        """Cancels it, and blocks until it has let go of its memory."""
+        """Cancels the transfer, and blocks until it has stopped using the caller's memory."""
         self._transfers.native.abandon(self._native)
         if self._buffers is not None:
             self._transfers.native.wait(self._native, _FOREVER_NS)
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels it, and raises `error` once it has let go of its memory.
+        """Cancels the transfer, and raises `error` once the caller's memory is no longer in use.
 
-        A cancelled `gather` ends with the first of its tasks. So each task lets the others cancel
-        their transfers first, and then waits for those too.
+        A cancelled `gather` ends with its first task, so that task must wait for the others:
+
+          1. `gather(a, b)` is cancelled.
+          2. Task a cancels its transfer and yields, so task b does the same.
+          3. Each task waits for both transfers, then raises.
         """
         import asyncio
 
@@ -149,24 +153,25 @@ class Transfer(Generic[T]):
                 yield
             for transfer in _ending.copy():
                 while not transfer.done():
-                    with contextlib.suppress(asyncio.CancelledError):  # It is ending already.
+                    # A repeated cancellation is ignored, since the transfer is already stopping.
+                    with contextlib.suppress(asyncio.CancelledError):
                         yield from transfer._until_done()
         finally:
             self._abandon_now()
             _ending.discard(self)
         raise error
 
-    # With these three it is a coroutine. asyncio would wrap a mere awaitable in a coroutine of its
-    # own, which never reaches `__await__` if its task is cancelled first, as by `wait_for(..., 0)`.
+    # send(), throw() and close() make a Transfer a coroutine, so it sees every cancellation.
+    # A plain awaitable is not notified if its task is cancelled before starting (`wait_for(t, 0)`).
 
     def send(self, value: None) -> Any:
-        """Is called by the asyncio task that runs it."""
+        """Implements the coroutine protocol: an asyncio task calls this to resume waiting."""
         import asyncio
 
         return _steps_by_task.setdefault(asyncio.current_task(), self.__await__()).send(value)
 
     def throw(self, error: BaseException) -> Any:
-        """Is called by the asyncio task that runs it, to cancel it."""
+        """Implements the coroutine protocol: an asyncio task calls this to cancel the transfer."""
         import asyncio
 
         task = asyncio.current_task()
@@ -175,7 +180,7 @@ class Transfer(Generic[T]):
         return next(_steps_by_task.setdefault(task, self._abandon(error)))
 
     def close(self) -> None:
-        """Cancels it, and waits until the memory is the caller's again."""
+        """Cancels the transfer, and waits until it has stopped using the caller's memory."""
         self._abandon_now()
 
     def __repr__(self) -> str:
@@ -183,23 +188,25 @@ class Transfer(Generic[T]):
 
 
 class Transfers:
-    """The transfers of one store, for whoever awaits them. Who is under way, and the memory lent to
-    it, is known to the core.
+    """Wakes the asyncio tasks that await one store's transfers. The C++ core tracks the running
+    transfers and their memory.
     """
 
     def __init__(self, native: _core.Store) -> None:
         self.native = native
-        # Guards all the rest. A finalizer that runs under it may come back.
+        # The lock guards the fields below, and is reentrant since finalizers may run under it.
         self.lock = threading.RLock()
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
-        self._loops: dict[asyncio.AbstractEventLoop, int] = {}  # how many futures each waits for
-        self._fd = -1  # outlives close(): a task may still await what close() has ended
+        # This dict counts the pending futures of each event loop.
+        self._loops: dict[asyncio.AbstractEventLoop, int] = {}
+        # The descriptor is cached, because a task may await a transfer after the store closes.
+        self._fd = -1
 
     def awaiting(self, transfer: Transfer[Any]) -> asyncio.Future[None]:
-        """A future of the running loop that ends when the transfer is done."""
+        """Returns a future on the running loop that completes when the transfer is done."""
         import asyncio
 
-        self.native.set_awaiting(True)  # first of all, since it refuses in a forked child
+        self.native.set_awaiting(True)  # This call comes first, as it raises in a forked child.
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         with self.lock:
@@ -211,20 +218,20 @@ class Transfers:
             if count == 0:
                 loop.add_reader(self._fd, self._wake)
             self.native.set_awaiting(True)
-        self._wake()  # it may have finished before the descriptor was watched
+        self._wake()  # The transfer may have finished before the descriptor was watched.
         return future
 
     def _wake(self) -> None:
-        """Ends the futures of finished transfers, whichever loop woke up first."""
+        """Completes the futures of all finished transfers, including those of other event loops."""
         with self.lock:
-            with contextlib.suppress(BlockingIOError):  # another loop was quicker
+            with contextlib.suppress(BlockingIOError):  # Another loop may have read the eventfd.
                 os.read(self._fd, 8)
             for future in [f for f, transfer in self._awaited.items() if transfer.done()]:
                 _call_soon(future.get_loop(), _end, future)
                 self.forget(future)
 
     def forget(self, future: asyncio.Future[None]) -> None:
-        """Nobody waits for it any more."""
+        """Stops tracking a future, and stops watching the descriptor if its loop has no others."""
         with self.lock:
             if self._awaited.pop(future, None) is None:
                 return
@@ -243,7 +250,7 @@ class Transfers:
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., None], argument: Any) -> None:
-    with contextlib.suppress(RuntimeError):  # the loop was closed: nobody waits any more
+    with contextlib.suppress(RuntimeError):  # A closed loop raises, but has no waiters to wake.
         loop.call_soon_threadsafe(call, argument)
 
 

@@ -1,4 +1,4 @@
-"""Values a caller gets back."""
+"""Defines the values that a store's calls return."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ KEY_BYTES: Final = 32
 
 
 class BlockKey(bytes):
-    """One key, 32 bytes, as indexing or iterating `Keys` gives it.
+    """A single 32-byte key, obtained by indexing or iterating over `Keys`.
 
-    A sequence of these is taken wherever keys are; plain bytes are names.
+    Calls accept a sequence of BlockKeys as keys, whereas plain bytes are treated as names.
     """
 
     __slots__ = ()
@@ -40,16 +40,16 @@ class Status(enum.IntEnum):
     false.
     """
 
-    OK = 0  # done; the byte count is the block's length
-    EXISTS = 1  # put: the block was cached already (the first writer wins)
-    MISS = 2  # the block is not cached
-    OUT_OF_SPACE = 3  # no space became free in time, or the rest is pinned or leased
-    CORRUPT = 4  # a checksum did not match; the block is dropped
-    UNAVAILABLE = 5  # the node could not be reached, or the lease was revoked
-    TIMED_OUT = 6  # the deadline passed first
-    CANCELLED = 7  # the caller cancelled
-    OUTCOME_UNKNOWN = 8  # the reply was lost; it may have happened
-    STALE = 9  # the namespace was cleared meanwhile
+    OK = 0  # The operation succeeded, and the byte count is the block's length.
+    EXISTS = 1  # A put found the block already cached; the first writer wins.
+    MISS = 2  # The block is not cached.
+    OUT_OF_SPACE = 3  # No space became free in time, or all other blocks are pinned or leased.
+    CORRUPT = 4  # A checksum did not match, and the block is dropped.
+    UNAVAILABLE = 5  # The node could not be reached, or the lease was revoked.
+    TIMED_OUT = 6  # The deadline passed before the block was transferred.
+    CANCELLED = 7  # The caller cancelled the transfer.
+    OUTCOME_UNKNOWN = 8  # The reply was lost, so the operation may or may not have happened.
+    STALE = 9  # The namespace was cleared during the operation.
 
     def __bool__(self) -> bool:
         return self in (Status.OK, Status.EXISTS)
@@ -62,7 +62,7 @@ class Status(enum.IntEnum):
 
 
 class Statuses:
-    """The statuses of a batch, one per item, in order. Not true or false: ask for `ok`."""
+    """Holds one `Status` per block of a batch, in order. `bool()` raises TypeError; use `ok`."""
 
     __slots__ = ("codes",)
 
@@ -85,17 +85,17 @@ class Statuses:
 
     @property
     def blocks(self) -> int:
-        """The length of the prefix whose blocks are all `OK` or `EXISTS`."""
+        """Returns the length of the prefix whose blocks are all `OK` or `EXISTS`."""
         bad = np.flatnonzero(self.codes > Status.EXISTS)
         return int(bad[0]) if len(bad) else len(self)
 
     @property
     def ok(self) -> bool:
-        """Whether every block is `OK` or `EXISTS`."""
+        """Returns whether every block is `OK` or `EXISTS`."""
         return self.blocks == len(self)
 
     def count(self, status: Status) -> int:
-        """How many items have this status."""
+        """Returns how many blocks have this status."""
         return int(np.count_nonzero(self.codes == status))
 
     def __repr__(self) -> str:
@@ -130,7 +130,7 @@ class PutResult(Statuses):
 
     @property
     def stored(self) -> int:
-        """How many blocks this call has stored."""
+        """Returns how many blocks this call stored, excluding those that were already cached."""
         return self.count(Status.OK)
 
     def __repr__(self) -> str:
@@ -151,18 +151,18 @@ class GetResult(Statuses):
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """One block of `store.list()`: key, length in bytes, and text if it has a name."""
+    """Describes one block in the result of `store.list()`."""
 
-    key: BlockKey  # its key
-    length: int  # its size in bytes
-    text: str | bytes | None  # its name, if it was put under one
-    pinned: bool  # whether any client has pinned it
-    kept: bool  # whether it has a `pin(..., keep=True)`, which any client may end
+    key: BlockKey  # The block is stored under this key.
+    length: int  # The block has this many bytes.
+    text: str | bytes | None  # The block was put under this name; None if it has no name.
+    pinned: bool  # At least one client has pinned the block.
+    kept: bool  # The block has a persistent pin (`keep=True`), which any client may release.
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPath:
-    """One of `store.paths()`. Its counts begin anew when the store connects to the node again.
+    """Describes one path of `store.paths()`. Its counters reset when the store reconnects.
 
     state: "active"; "standby" while a nearer path is up; "probing" before its first use and after
         one failure; or "down", as are all paths of a cluster's node that does not answer.
@@ -170,65 +170,65 @@ class NetworkPath:
         "bus" for its root bus, "socket", or empty.
     """
 
-    node: str  # the node's address in the cluster
-    address: str  # the node's address on this path
-    nic: str  # the local NIC; it may be empty until the path has worked
+    node: str  # The cluster knows the node by this address.
+    address: str  # The path leads to this address of the node.
+    nic: str  # The path uses this local NIC; it may be empty until the path has worked.
     state: str
     near: str
-    sent_bytes: int  # the bytes sent over it
-    received_bytes: int  # the bytes received over it
-    failures: int  # how often it has failed
+    sent_bytes: int  # This many bytes were sent over the path.
+    received_bytes: int  # This many bytes were received over the path.
+    failures: int  # The path has failed this many times.
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
     """A node's memory use and counters. Counters only grow."""
 
-    blocks: int  # committed blocks of this store's namespace
-    bytes: int  # the payload of these blocks
-    version: int  # the namespace's version, which `clear` raises
-    capacity_bytes: int  # the DRAM that is populated so far
-    pool_bytes: int  # the DRAM once it is fully populated
-    free_bytes: int  # the DRAM that is free
-    taken_bytes: int  # the DRAM of the slots in use, with their rounding
-    largest_free_bytes: int  # the largest contiguous free space
-    slots: int  # the slots in use, of all namespaces
-    granted_blocks: int  # blocks that are reserved for puts under way
-    stuck_bytes: int  # the space reserved for puts that are overdue
-    leased_blocks: int  # blocks that readers have leased
-    pinned_blocks: int  # blocks that are pinned
-    view_bytes: int  # the DRAM that zero-copy views hold
-    view_bytes_max: int  # the most that they may hold
-    requested: int  # blocks that were looked up
-    hits: int  # blocks that lookups have found
-    commits: int  # blocks that were stored
-    evictions: int  # blocks that were evicted
-    removals: int  # blocks that were removed
-    corrupt: int  # blocks that have failed a checksum
-    scrubbed: int  # blocks whose bytes were checked in the background
-    ssd_capacity_bytes: int  # the SSD tier's size, or 0 without one
-    ssd_bytes: int  # the payload on the SSD tier
-    ssd_blocks: int  # the blocks on the SSD tier
-    ssd_admitted_bytes: int  # the payload written to it since the start
-    ssd_written_bytes: int  # the same, rounded to 4 KiB a block
-    ssd_read_bytes: int  # the bytes read from it
-    ssd_passed_over: int  # blocks evicted unwritten, since the disk was behind
-    ssd_refused: int  # blocks evicted unwritten: not admitted, or larger than a region
-    ssd_errors: int  # its I/O errors
-    ssd_on: bool  # whether any of its disks works
-    pages: str  # "hugetlb", "transparent huge" or "4 KiB"
-    populating: bool  # whether the pool is still being populated
-    ssd_disks: int = 0  # the SSD tier's disks
-    ssd_disks_off: int = 0  # disks that have failed, or are missing since the start
-    pins_refused: int = 0  # pins refused because their tenant was at its limit
-    compacted_bytes: int = 0  # bytes moved within DRAM to free space for other block sizes
-    ssd_daily_bytes: int = 0  # the SSD tier's mean writes per day since the start
-    kept_blocks: int = 0  # blocks in DRAM that were taken over at a restart
-    held_bytes: int = 0  # DRAM out of use while clients from before a restart may access it
+    blocks: int  # This store's namespace has this many committed blocks.
+    bytes: int  # The namespace's committed blocks have this many payload bytes.
+    version: int  # `clear` increments this version of the namespace.
+    capacity_bytes: int  # This much of the DRAM pool is populated so far.
+    pool_bytes: int  # The DRAM pool has this size once it is fully populated.
+    free_bytes: int  # This much of the DRAM pool is free.
+    taken_bytes: int  # The slots in use occupy this much DRAM, including padding.
+    largest_free_bytes: int  # The largest contiguous free space has this size.
+    slots: int  # This many slots are in use across all namespaces.
+    granted_blocks: int  # This many blocks are reserved for puts in progress.
+    stuck_bytes: int  # This much space is still reserved for puts that are past their deadline.
+    leased_blocks: int  # Readers hold leases on this many blocks.
+    pinned_blocks: int  # This many blocks are pinned against eviction.
+    view_bytes: int  # Zero-copy views hold this much DRAM.
+    view_bytes_max: int  # Zero-copy views may hold at most this much DRAM.
+    requested: int  # Lookups have asked for this many blocks.
+    hits: int  # Lookups have found this many blocks.
+    commits: int  # This many blocks were stored.
+    evictions: int  # This many blocks were evicted.
+    removals: int  # This many blocks were removed on request.
+    corrupt: int  # This many blocks failed a checksum.
+    scrubbed: int  # This many blocks were verified in the background.
+    ssd_capacity_bytes: int  # The SSD tier has this size; 0 means that there is none.
+    ssd_bytes: int  # The SSD tier holds this many payload bytes.
+    ssd_blocks: int  # The SSD tier holds this many blocks.
+    ssd_admitted_bytes: int  # This much payload was written to the SSD tier since the start.
+    ssd_written_bytes: int  # This is `ssd_admitted_bytes` with each block rounded up to 4 KiB.
+    ssd_read_bytes: int  # This many bytes were read from the SSD tier.
+    ssd_passed_over: int  # This many evicted blocks were not demoted, as the SSD was too slow.
+    ssd_refused: int  # This many evicted blocks were not admitted to the SSD, or exceeded a region.
+    ssd_errors: int  # The SSD tier has had this many I/O errors.
+    ssd_on: bool  # At least one disk of the SSD tier works.
+    pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
+    populating: bool  # The pool is still being populated.
+    ssd_disks: int = 0  # The SSD tier has this many disks.
+    ssd_disks_off: int = 0  # This many disks have failed, or were missing at the start.
+    pins_refused: int = 0  # This many pins were refused because their tenant was at its limit.
+    compacted_bytes: int = 0  # This much was moved in DRAM to make room for other block sizes.
+    ssd_daily_bytes: int = 0  # On average, the SSD tier has written this much per day.
+    kept_blocks: int = 0  # This many blocks in DRAM were taken over in a warm restart.
+    held_bytes: int = 0  # This DRAM is unusable while clients from before a restart may access it.
 
 
 def shown_text(text: bytes) -> str | bytes | None:
-    """Of a text key, as it was given; None for others."""
+    """Returns a block's name as str, as bytes if it is not UTF-8, or None if there is no name."""
     if not text:
         return None
     try:

@@ -1,8 +1,8 @@
-"""Which UCX a client loads, if its process has none yet.
+"""Chooses the UCX library that a client loads, if its process has not loaded one yet.
 
-NIXL's wheel loads its own copy with its first agent, whatever is there. So a client takes that copy
-once NIXL is imported, which vLLM does before it makes any connector. A NIXL that is only installed
-is left alone, since its libraries can crash a process at its exit.
+NIXL's wheel always loads its own copy of UCX when its first agent is created. A client therefore
+uses that copy if NIXL has been imported, which vLLM does before it creates any connector. A NIXL
+that is installed but not imported is ignored, since its libraries can crash a process at exit.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.local import look_for_ucx
 
 
 def look_for_clients_ucx() -> None:
-    """Tells the core of NIXL's UCX, or else of the one that a node would take."""
+    """Points the core at NIXL's UCX if NIXL is imported, or else at the one a node would use."""
     look_for_ucx()
     for name, module in sys.modules.copy().items():
         if name.startswith("nixl") and name.endswith("._bindings") and module.__file__:
