@@ -82,7 +82,7 @@ def check_skip(skip_blocks: int, count: int) -> int:
     """Returns `skip_blocks` as an int. Raises InvalidArgument unless it is from 0 to `count`."""
     skip_blocks = as_int(skip_blocks)
     if isinstance(skip_blocks, bool) or not isinstance(skip_blocks, int):
-        raise InvalidArgument(f"skip_blocks={skip_blocks!r} is no int")
+        raise InvalidArgument(f"skip_blocks={skip_blocks!r} is not an int")
     if not 0 <= skip_blocks <= count:
         raise InvalidArgument(f"skip_blocks={show(skip_blocks)}, but the chain has {count} keys")
     return skip_blocks

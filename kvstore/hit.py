@@ -259,7 +259,7 @@ class Writing:
         if status is not Status.OK:
             self._grants.abort()
             if status is Status.UNAVAILABLE:
-                raise NodeUnavailable("the node this put was begun at was lost; put again")
+                raise NodeUnavailable("the node was lost during this put; put again")
             if status is Status.CANCELLED:
                 raise StoreClosed("the store was closed while the part was written")
             raise TimeoutError(f"writing the part took longer than {self._timeout_ns / 1e9:g} s")
@@ -326,7 +326,7 @@ def _num_blocks(out: Any, block_bytes: int | None) -> int:
         return int(shape[0])
     if block_bytes is None:
         raise InvalidArgument(
-            "the spec leaves the block size open; pass a list with one target a block"
+            "the spec leaves the block size open; pass a list with one target per block"
         )
     nbytes = getattr(out, "nbytes", None)
     if isinstance(nbytes, int):
@@ -334,7 +334,7 @@ def _num_blocks(out: Any, block_bytes: int | None) -> int:
     try:
         return memoryview(out).nbytes // block_bytes
     except TypeError:
-        raise InvalidArgument(f"a {type(out).__name__} is no memory to read into") from None
+        raise InvalidArgument(f"a {type(out).__name__} is not a buffer to read into") from None
 
 
 def _leading(out: Any, count: int, room: int, block_bytes: int | None) -> Any:

@@ -286,7 +286,7 @@ def _pack_extra_keys(block: int, keys: bytes | Sequence[bytes] | None) -> bytes 
     if len(packed) > EXTRA_BYTES_MAX:
         raise InvalidArgument(
             f"extra of block {block} has {len(packed)} bytes; pass a digest, "
-            f"at most {EXTRA_BYTES_MAX} bytes go"
+            f"at most {EXTRA_BYTES_MAX} bytes are allowed"
         )
     return packed
 

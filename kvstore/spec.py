@@ -318,7 +318,7 @@ def _check_string(name: str, value: object) -> None:
     if not isinstance(value, str):
         raise InvalidArgument(f"{name} is {value!r}; pass a str")
     if (num_bytes := len(utf8(name, value))) > FIELD_BYTES_MAX:
-        raise InvalidArgument(f"{name} has {num_bytes} bytes; at most {FIELD_BYTES_MAX} go")
+        raise InvalidArgument(f"{name} has {num_bytes} bytes; at most {FIELD_BYTES_MAX} fit")
 
 
 def check_salt(salt: object) -> None:
@@ -326,4 +326,4 @@ def check_salt(salt: object) -> None:
     if not isinstance(salt, bytes):
         raise InvalidArgument(f"salt is {salt!r}; pass bytes")
     if len(salt) > FIELD_BYTES_MAX:
-        raise InvalidArgument(f"salt has {len(salt)} bytes; at most {FIELD_BYTES_MAX} go")
+        raise InvalidArgument(f"salt has {len(salt)} bytes; at most {FIELD_BYTES_MAX} fit")

@@ -215,7 +215,7 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     error =
         "no memory for the tables of a pool of " + std::to_string(options.dram_bytes) + " bytes";
   } catch (const std::system_error& failed) {
-    error = std::string("no threads for a pool: ") + failed.what();
+    error = std::string("cannot start the pool's threads: ") + failed.what();
   }
   if (node == nullptr) raise_error("NotEnoughMemory", error);
   // The deleter releases the GIL, because the node's threads are slow to stop and may need it.

@@ -197,7 +197,9 @@ void ArrayReader::read(py::handle object, const Place& place, ArrayView* view) {
 
 void ArrayReader::check_side(bool on_device, const Place& place) {
   if (side_.value_or(on_device) != on_device)
-    refuse(place, "is not where those before it are; one call takes memory of the CPU or of a GPU");
+    refuse(place,
+           "is not on the same device as the earlier arrays; one call takes memory of the CPU or "
+           "of a GPU");
   side_ = on_device;
 }
 
@@ -451,7 +453,7 @@ void ArrayReader::read_cuda_interface(py::handle interface, const Place& place, 
   } catch (const py::error_already_set& error) {
     why = refusal_of(error);
   } catch (const py::cast_error&) {
-    why = "has a __cuda_array_interface__ with values of other types than it says";
+    why = "has a __cuda_array_interface__ with values of the wrong types";
   }
   if (!why.empty()) refuse(place, why);
   check_dtype(dtype_name, place);

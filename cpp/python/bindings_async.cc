@@ -151,7 +151,7 @@ std::shared_ptr<Transfer> Store::match_groups_async(const py::buffer& keys,
   wire::MatchGroups question{to_keys(keys), {}, counted, gaps};
   for (const auto& [mask, step, reach, sizes, window] : groups) {
     if (mask.size() != kKeyBytes || step == 0 || sizes.empty() || std::ranges::count(sizes, 0) > 0)
-      raise_error("InvalidArgument", "a group has a mask of 32 bytes, a step, and sizes");
+      raise_error("InvalidArgument", "a group needs a 32-byte mask, and a nonzero step and sizes");
     question.groups.push_back({{}, step, reach, sizes, window});
     memcpy(question.groups.back().mask.bytes.data(), mask.data(), kKeyBytes);
   }

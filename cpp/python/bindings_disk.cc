@@ -63,7 +63,8 @@ std::vector<std::string> folders(Node& node) {
 // the index of the journal that lists the disk's regions, or None. Regions must be restored in
 // aligned groups of `step`.
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
-  if (heads.size() != ssd_of(node).size()) raise_error("InvalidArgument", "give one table a disk");
+  if (heads.size() != ssd_of(node).size())
+    raise_error("InvalidArgument", "give one table per disk");
   constexpr const char* kNames[] = {"kept", "moved", "refused", "stale", "left out"};
   py::list outcomes;
   for (const auto& [outcome, journal, step] :

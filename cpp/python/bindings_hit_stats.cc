@@ -115,7 +115,8 @@ void count_prompts(Store& store, uint64_t engine, uint64_t loaded, uint64_t comp
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {
   const Store::Call call(store);
   const auto* const named = std::ranges::find(kUnreadNames, cause);
-  if (named == kUnreadNames.end()) raise_error("InvalidArgument", "no cause of an unread block");
+  if (named == kUnreadNames.end())
+    raise_error("InvalidArgument", "unknown cause of an unread block");
   call.current().read_counts.add_unread(static_cast<Unread>(named - kUnreadNames.begin()), blocks);
 }
 

@@ -186,7 +186,7 @@ void BlockReader::add_pointer(py::handle pair, const Place& place) {
   const auto [pointer, bytes] = numbers;
   if (pointer == 0 || bytes > UINTPTR_MAX - pointer) {
     raise_error("InvalidArgument", reader_.describe(place) + " is " + show(pair) +
-                                       ": no memory of a process is there");
+                                       ": there is no memory at that address");
   }
   reader_.check_side(false, place);
   add_run(make_run(pointer, bytes, {}, {}), place);
@@ -239,7 +239,7 @@ void BlockReader::check_bytes(uint64_t bytes, size_t block) const {
 
 py::bytes gathered(const Buffers& buffers, size_t block) {
   const BlockMemory& memory = buffers.blocks().at(block);
-  if (buffers.device() != nullptr) raise_error("InvalidArgument", "this memory is a GPU's");
+  if (buffers.device() != nullptr) raise_error("InvalidArgument", "this memory is on a GPU");
   auto bytes = py::reinterpret_steal<py::bytes>(
       PyBytes_FromStringAndSize(nullptr, static_cast<py::ssize_t>(memory.bytes())));
   if (!bytes) throw py::error_already_set();

@@ -30,7 +30,7 @@ void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once)
     };
     if (number >= num_pages) refuse("; the cache has pages 0 to " + std::to_string(num_pages - 1));
     if (!once) continue;
-    if (seen[number]) refuse(", as one before; a page holds one block");
+    if (seen[number]) refuse(", a duplicate; a page holds one block");
     seen[number] = true;
   }
 }

@@ -64,7 +64,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
       store = connect(options, copy_threads, &failure);
       error = failure.text();
     } catch (const std::system_error& no_thread) {
-      error = std::string("no threads for a connection: ") + no_thread.what();
+      error = std::string("cannot start the connection's threads: ") + no_thread.what();
     }
   });
   if (store == nullptr)
@@ -150,7 +150,8 @@ class ServerHandle {
     options.connections_max = connections_max;
     if (hello_ns > 0) options.hello = hello_ns;
     if (stall_ns > 0) options.stall = stall_ns;
-    if (options.listen.empty()) raise_error("InvalidArgument", "a server listens somewhere");
+    if (options.listen.empty())
+      raise_error("InvalidArgument", "a server needs an address to listen on");
     std::string error;
     without_gil_if(true, [&] {
       server_ = std::shared_ptr<Server>(

@@ -154,7 +154,8 @@ void Descriptor::reset() {
 }
 
 Event::Event() : descriptor_(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
-  if (!descriptor_) throw std::system_error(errno, std::generic_category(), "no event descriptor");
+  if (!descriptor_)
+    throw std::system_error(errno, std::generic_category(), "cannot create an eventfd");
 }
 
 void Event::signal() const {

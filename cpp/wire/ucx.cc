@@ -46,8 +46,8 @@ void warn_of_ucx_copies() {
   const std::vector<std::string> copies = loaded_ucx_copies();
   if (copies.size() < 2 || opened_here().has_warned.test_and_set()) return;
   add_notice("warning", "this process has loaded several copies of UCX, and " + copies.front() +
-                            " no longer hears of unmapped memory; load only " + copies.back() +
-                            ", before kvstore connects");
+                            " is no longer notified of unmapped memory; load only " +
+                            copies.back() + ", before kvstore connects");
 }
 
 // Only the names of RDMA NICs include a port, as in "mlx5_0:1".
@@ -151,7 +151,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   // it is a datagram (UD) queue pair. Connection setup and keepalives therefore use TCP on the same
   // link.
   const std::string netdev = soft_roce_netdev(nic_);
-  if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "do without datagrams")) return false;
+  if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "disable datagram transports"))
+    return false;
   if (!devices.empty() &&
       !set("NET_DEVICES", netdev.empty() ? devices : devices + "," + netdev, "choose a NIC"))
     return false;
@@ -205,7 +206,7 @@ bool Fabric::leave_out_srd(std::string* error) {
 const char* Fabric::gpudirect_refusal() const {
   if (has_srd_) return "a read over EFA's srd may arrive after it has failed";
   if (loaded_ucx_copies().size() > 1) return "the process has loaded several copies of UCX";
-  return knows_gpus_ ? nullptr : "UCX is older than 1.16 or knows no CUDA";
+  return knows_gpus_ ? nullptr : "UCX is older than 1.16 or lacks CUDA support";
 }
 
 bool Fabric::start(std::string* error) {
@@ -215,7 +216,8 @@ bool Fabric::start(std::string* error) {
       !open_worker(&server_, kQuestion, answer, this, error) ||
       (is_rdma(nic_) && !open_worker(&reader_, 0, nullptr, nullptr, error)) ||
       !worked(library_.worker_descriptor(server_, &wake_), "wake a thread", error) ||
-      !worked(library_.worker_address(server_, &address, &bytes), "name its address", error)) {
+      !worked(library_.worker_address(server_, &address, &bytes), "get its worker address",
+              error)) {
     return false;
   }
   address_.assign(static_cast<const char*>(address), bytes);
@@ -241,7 +243,8 @@ bool Fabric::open_worker(void** worker, unsigned id, Handler* handle, void* of,
   const HandlerOptions handler{kAll, id, kWholeMessages, handle, of};
   if (!worked(library_.open_worker(context_, &options, worker), "open a worker", error))
     return false;
-  if (handle == nullptr || worked(library_.handle(*worker, &handler), "take messages", error))
+  if (handle == nullptr ||
+      worked(library_.handle(*worker, &handler), "set a message handler", error))
     return true;
   library_.close_worker(std::exchange(*worker, nullptr));
   return false;
@@ -303,7 +306,7 @@ bool Fabric::map(std::span<uint8_t> memory, void** handle, std::string* key, std
     return false;
   void* packed = nullptr;
   size_t bytes = 0;
-  if (!worked(library_.pack_key(context_, *handle, &packed, &bytes), "make a key", error)) {
+  if (!worked(library_.pack_key(context_, *handle, &packed, &bytes), "pack a remote key", error)) {
     library_.unmap_memory(context_, *handle);
     return false;
   }

@@ -22,7 +22,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kTextBytesMax = 64 << 10;
 
-static_assert(std::endian::native == std::endian::little, "numbers are sent as they lie");
+static_assert(std::endian::native == std::endian::little, "numbers are sent in host byte order");
 
 class Writer {
  public:
