@@ -460,8 +460,8 @@ def _namespace_of(
 ) -> NamespaceDemand:
     spec = BlockSpec.describe(record)
     # Clients before wire version 3 give block_tokens only in their namespace record.
-    told = spec.get("block_tokens", "")
-    tokens = block_tokens or (int(told) if told.isdecimal() else 1)
+    described = spec.get("block_tokens", "")
+    tokens = block_tokens or (int(described) if described.isdecimal() else 1)
     period_s, recent_prompts, matched, found = recent
     return NamespaceDemand(
         name.hex(),
@@ -541,13 +541,13 @@ def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
     """Parses a record made by `facts_spec` into (namespace id, digests of the settings). Returns
     None for any other record.
     """
-    told = BlockSpec.describe(record)
-    if told.get("model") != _FACTS_MODEL:
+    described = BlockSpec.describe(record)
+    if described.get("model") != _FACTS_MODEL:
         return None
     try:
-        packed = record[len(BlockSpec.described(told).canonical()) :]
+        packed = record[len(BlockSpec.described(described).canonical()) :]
         facts = json.loads(zlib.decompressobj().decompress(packed, _TEXT_BYTES_MAX))
-        return told["weights"], {str(name): str(digest) for name, digest in facts.items()}
+        return described["weights"], {str(name): str(digest) for name, digest in facts.items()}
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, zlib.error):
         return None  # A malformed record is ignored, because any client could have sent it.
 

@@ -80,8 +80,8 @@ class Journal:
         self._threads = [
             threading.Thread(target=work, args=(disk,), name="kvstore-journal", daemon=True)
             for disk in range(len(self._folders))
-            for work in (self._keep, self._tell)
-            if disk in self._tables or (work == self._tell and not self._tables)
+            for work in (self._keep, self._log_failures)
+            if disk in self._tables or (work == self._log_failures and not self._tables)
         ]
         for thread in self._threads:
             thread.start()
@@ -104,9 +104,9 @@ class Journal:
         else:
             self.close()
 
-    def close(self, patience_s: float = CLOSE_S) -> None:
+    def close(self, timeout_s: float = CLOSE_S) -> None:
         """Saves blocks from DRAM to the SSD until the timeout, and then closes the journals."""
-        if lost := self._node.ssd_save(int(max(CLOSE_S, patience_s) * 1e9)):
+        if lost := self._node.ssd_save(int(max(CLOSE_S, timeout_s) * 1e9)):
             self._hear(
                 f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget"
             )
@@ -191,7 +191,7 @@ class Journal:
     def _say(self, disk: int, line: str) -> None:
         self._hear(f"{line} ({self._folders[disk]})" if self._several else line)
 
-    def _tell(self, disk: int) -> None:
+    def _log_failures(self, disk: int) -> None:
         while not self._over:
             for line in self._node.ssd_words(disk, int(PAUSE_S * 1e9)):
                 self._say(disk, line)

@@ -24,7 +24,7 @@ class Remote:
         if options.transport == "ucx":
             look_for_clients_ucx()
         self._address, nics = address, options.nic_names
-        self._token = Token(options.token, _tell, server=False)
+        self._token = Token(options.token, _report, server=False)
         self._salted = None
         if spec.salt:
             public = spec.public_record()
@@ -78,5 +78,5 @@ def first_answer(addresses: str, ask: Callable[[str], T]) -> T:
     raise NodeUnavailable("; ".join(reasons))
 
 
-def _tell(level: str, words: str) -> None:
+def _report(level: str, words: str) -> None:
     _log.log(logging.WARNING if level == "warning" else logging.INFO, "%s", words)

@@ -234,21 +234,21 @@ class BlockSpec:
         """Returns the non-empty fields of a namespace record as text, or {} if it is not a
         record.
         """
-        told: dict[str, str] = {}
+        fields: dict[str, str] = {}
         rest = record.removeprefix(_RECORD_TAG)
         if rest == record:
-            return told
+            return fields
         for name in _RECORD_FIELDS:
             size = int.from_bytes(rest[1:5], "little")
             value, rest = rest[5 : 5 + size], rest[5 + size :]
             if name == "salt":
-                told |= {name: "(secret)"} if value else {}
+                fields |= {name: "(secret)"} if value else {}
             elif name in _NUMBERS and value != b"any":
                 number = int.from_bytes(value[:8], "little")
-                told |= {name: str(number)} if number else {}
+                fields |= {name: str(number)} if number else {}
             elif value:
-                told[name] = value.decode(errors="replace")
-        return told
+                fields[name] = value.decode(errors="replace")
+        return fields
 
     @staticmethod
     def described(told: Mapping[str, str], world_size: int = 1) -> BlockSpec:

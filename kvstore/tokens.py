@@ -61,10 +61,10 @@ class Token:
     """
 
     def __init__(
-        self, source: str | bytes | Path | None, tell: Callable[[str, str], None], *, server: bool
+        self, source: str | bytes | Path | None, report: Callable[[str, str], None], *, server: bool
     ) -> None:
         self._source = source.absolute() if isinstance(source, Path) else source
-        self._tell, self._server = tell, server
+        self._report, self._server = report, server
         self._trouble = ""
         self.secrets = self._read(source)  # The current secret comes first.
         self.native = _core.Token(*self.secrets)
@@ -82,7 +82,7 @@ class Token:
 
     def _warn_if_short(self) -> None:
         if self._server and any(0 < len(secret) < SAFE_BYTES_MIN for secret in self.secrets):
-            self._tell(
+            self._report(
                 "warning",
                 f"a token of under {SAFE_BYTES_MIN} bytes can be guessed from one recorded "
                 "handshake; rotate to one from `openssl rand -hex 32`",
@@ -121,7 +121,7 @@ class Token:
             secrets = self._read(source)
         except InvalidArgument as error:
             if str(error) != self._trouble:
-                self._tell("warning", f"the token stays as it was: {error}")
+                self._report("warning", f"the token stays as it was: {error}")
             self._trouble = str(error)
             return
         self._trouble = ""
@@ -129,7 +129,7 @@ class Token:
             self.secrets = secrets
             self.native.set(*secrets)
             accepted = f", and that in its {ALSO} file is accepted" if len(secrets) > 1 else ""
-            self._tell("info", f"the token file was read again{accepted}")
+            self._report("info", f"the token file was read again{accepted}")
             self._warn_if_short()
 
 

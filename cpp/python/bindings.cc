@@ -352,7 +352,7 @@ py::tuple Store::put(const py::buffer& keys, const Buffers& buffers, size_t skip
   PutArguments put(call.current(), keys, lengths_of(buffers.blocks()), skip, chain, version, texts);
   put.request.node = node;
   const Lent lent(*choice_, buffers, false);
-  const PutOutcome outcome = call.run(gives_up_lock(buffers), [&](auto& to) {
+  const PutOutcome outcome = call.run(should_release_gil(buffers), [&](auto& to) {
     return put_blocks(to, put.request, buffers.blocks(), buffers.device(), limits_for(timeout_ns));
   });
   call.check_interrupt();
@@ -363,7 +363,7 @@ py::tuple Store::get(const py::buffer& keys, const Buffers& buffers, int64_t tim
   const Call call(*this);
   const std::vector<BlockKey> wanted = keys_to_get(keys, buffers);
   const Lent lent(*choice_, buffers, true);
-  const GetOutcome outcome = call.run(gives_up_lock(buffers), [&](auto& to) {
+  const GetOutcome outcome = call.run(should_release_gil(buffers), [&](auto& to) {
     return get_blocks(to, wanted, buffers.blocks(), buffers.device(), {}, limits_for(timeout_ns));
   });
   return to_python(outcome, buffers.blocks());
@@ -410,7 +410,7 @@ py::list Store::list() {
 
 py::dict Store::usage() {
   const Call call(*this);
-  const UsageReport report = call.run(gives_up_lock(0), [&](auto& to) { return to.usage(); });
+  const UsageReport report = call.run(should_release_gil(0), [&](auto& to) { return to.usage(); });
   py::dict usage;
   for (const auto& [name, count] : report.counts) usage[name.c_str()] = count;
   for (const char* const truth : {"populating", "ssd_on"})
@@ -422,7 +422,7 @@ py::dict Store::usage() {
 size_t Store::apply(KeyOperation operation, const py::buffer& keys) {
   const Call call(*this);
   const std::vector<BlockKey> named = to_keys(keys);
-  return call.run(gives_up_lock(0), [&](auto& to) { return to.apply(operation, named); });
+  return call.run(should_release_gil(0), [&](auto& to) { return to.apply(operation, named); });
 }
 
 std::string Store::audit() {

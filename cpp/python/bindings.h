@@ -273,13 +273,13 @@ class Store {
   // Returns the limits of a call. With a timeout of zero, the call does not wait for free space.
   CallLimits limits_for(int64_t timeout_ns) const;
   // Returns whether a call that copies this many bytes should release the GIL.
-  bool gives_up_lock(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
-  bool gives_up_lock(const Buffers& buffers) const {
-    return buffers.device() != nullptr || gives_up_lock(total_bytes(buffers.blocks()));
+  bool should_release_gil(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
+  bool should_release_gil(const Buffers& buffers) const {
+    return buffers.device() != nullptr || should_release_gil(total_bytes(buffers.blocks()));
   }
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
-  const std::string& way() {
+  const std::string& transport_name() {
     // The name is refreshed, because the transport is only chosen once the node answers.
     if (!closed_.load()) transport_name_ = choice_->current().name();
     return transport_name_;

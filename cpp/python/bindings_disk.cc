@@ -25,15 +25,15 @@ Nanos until(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
 // Waits for a disk's next journal batch, and returns (batch number, [(key, value or None)]).
 py::tuple batch(Node& node, size_t disk, int64_t timeout_ns) {
   Regions& ssd = ssd_of(node).disk(disk);
-  const Regions::JournalBatch told =
+  const Regions::JournalBatch pending =
       without_gil_if(true, [&] { return ssd.next_batch(until(timeout_ns)); });
   py::list changes;
-  for (const JournalChange& change : told.changes) {
+  for (const JournalChange& change : pending.changes) {
     py::object value = py::none();
     if (change.value) value = py::bytes(*change.value);
     changes.append(py::make_tuple(py::bytes(change.key), value));
   }
-  return py::make_tuple(told.number, changes);
+  return py::make_tuple(pending.number, changes);
 }
 
 // Decodes an SSD region's table into (generation, [(position, offset, key, namespace, version,

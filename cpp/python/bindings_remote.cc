@@ -231,18 +231,18 @@ class ServerHandle {
   // Joins the node to a cluster, and starts reporting its blocks to these masters.
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
-    Server& telling = server();
-    const auto log_event = [&telling](const std::string& level, const std::string& event,
+    Server& running = server();
+    const auto log_event = [&running](const std::string& level, const std::string& event,
                                       auto fields) {
-      telling.log_event(level, event, std::move(fields));
+      running.log_event(level, event, std::move(fields));
     };
     AgentOptions agent{node_,        epoch(),   machine_name(),
                        {},           copy_rate, hot_fraction,
-                       revocations_, log_event, [&telling] { telling.look_again(); }};
+                       revocations_, log_event, [&running] { running.look_again(); }};
     agent.release = KVSTORE_VERSION;
     agent.disks_full = disks_full_;
-    for (const PathCounters& path : telling.paths()) agent.paths.push_back(path.address);
-    Membership::Options options{to_addresses(master), token, telling.addresses(), advertise};
+    for (const PathCounters& path : running.paths()) agent.paths.push_back(path.address);
+    Membership::Options options{to_addresses(master), token, running.addresses(), advertise};
     for (const auto& nic : nics_) options.nics.push_back(nic.lock());
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
@@ -359,7 +359,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
     return std::pair(fabrics.empty() ? "" : fabrics.front()->version(), error);
   });
   py::register_exception_translator(translate_lost_node);
-  store.def("transport", &Store::way).def("reason", [](Store& self) {
+  store.def("transport", &Store::transport_name).def("reason", [](Store& self) {
     const Store::Call call(self);
     const std::string reason = call->reason(), gpu = call->gpu_path();
     return gpu.empty() ? reason : reason + (reason.empty() ? "" : "; ") + "GPU: " + gpu;

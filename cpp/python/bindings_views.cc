@@ -133,7 +133,7 @@ class Leases {
     const auto fetch = [&](size_t from, const auto& targets, const CallLimits& limits) {
       return maker_.read(*batch, first + from, targets, range, limits);
     };
-    const GetOutcome outcome = without_gil_if(store_->gives_up_lock(buffers), [&] {
+    const GetOutcome outcome = without_gil_if(store_->should_release_gil(buffers), [&] {
       return fill_blocks(maker_, blocks, buffers.device(), store_->limits_for(timeout_ns), fetch);
     });
     if (!outcome.too_small) {
@@ -155,17 +155,18 @@ class Leases {
     if (batch->items.empty()) return py::list();
     if (hold_ == nullptr) {
       const bool view_granted =
-          without_gil_if(store_->gives_up_lock(0), [&] { return maker_.make_view(*batch); });
-      const std::string way = store_->way();
-      if (!view_granted && (way == "tcp" || way == "ucx")) {
+          without_gil_if(store_->should_release_gil(0), [&] { return maker_.make_view(*batch); });
+      const std::string transport = store_->transport_name();
+      if (!view_granted && (transport == "tcp" || transport == "ucx")) {
         raise_error("ViewsRefused", std::string("there are no views over ") +
-                                        (way == "tcp" ? "TCP" : "UCX") +
+                                        (transport == "tcp" ? "TCP" : "UCX") +
                                         ", only copies; use read()");
       }
-      const uint64_t bytes_max = view_granted ? 0 : without_gil_if(store_->gives_up_lock(0), [&] {
-        return call->view_bytes_max();
-      });
-      if (!view_granted && bytes_max == 0 && way == "cluster") {
+      const uint64_t bytes_max =
+          view_granted ? 0 : without_gil_if(store_->should_release_gil(0), [&] {
+            return call->view_bytes_max();
+          });
+      if (!view_granted && bytes_max == 0 && transport == "cluster") {
         raise_error("ViewsRefused", "no node shares memory for views with this client; use read()");
       }
       if (!view_granted) {
@@ -199,7 +200,7 @@ class Leases {
     const Store::Call call(*store_);
     const auto batch = open_batch();
     const Id ticket =
-        without_gil_if(store_->gives_up_lock(0), [&] { return maker_.ticket(*batch); });
+        without_gil_if(store_->should_release_gil(0), [&] { return maker_.ticket(*batch); });
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
@@ -213,7 +214,7 @@ class Leases {
       hold_->closed = true;
       hold_->end_if_unused();
     } else {
-      without_gil_if(store_->gives_up_lock(0),
+      without_gil_if(store_->should_release_gil(0),
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
@@ -283,7 +284,7 @@ class Grants {
     const Lent lent(*call.choice(), buffers, false);
     ++num_writing_;
     std::string device_error;
-    const Status written = without_gil_if(store_->gives_up_lock(buffers), [&] {
+    const Status written = without_gil_if(store_->should_release_gil(buffers), [&] {
       return write_blocks(transport_, *batch_, buffers.blocks(), buffers.device(), range,
                           store_->limits_for(timeout_ns), &device_error);
     });
@@ -314,7 +315,7 @@ class Grants {
       raise_error("InvalidArgument", "another thread is still writing a part of this put");
     }
     ended_ = true;
-    return without_gil_if(store_->gives_up_lock(0),
+    return without_gil_if(store_->should_release_gil(0),
                           [&] { return transport_.commit(*batch_, end, Status::kCancelled); });
   }
 
@@ -331,7 +332,7 @@ class Grants {
 // Returns new leases or grants together with the transport that made them. Only that transport can
 // end them, and the store may switch to another when a master first answers.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
-  return call.run(store.gives_up_lock(0), [&](Transport& to) {
+  return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
   });
 }
@@ -370,7 +371,7 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   Transport& transport = *opened.first;
   // Grants is created before the wait, so that its destructor aborts the put if the wait raises.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
-  without_gil_if(store->gives_up_lock(0),
+  without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });
   call.check_interrupt();
   return grants;

@@ -63,7 +63,7 @@ struct Lookups {
   const pid_t pid = getpid();
   // A forked child lacks its parent's lookup threads, so it starts a new Lookups and only keeps
   // this pointer to the old one.
-  Lookups* restored_from_pool = nullptr;
+  Lookups* from_parent = nullptr;
   std::mutex mutex;
   std::map<std::string, Name> names;  // Guarded by mutex.
   std::condition_variable answered;
@@ -73,7 +73,7 @@ struct Lookups {
     Lookups* known = current.load();
     if (known != nullptr && known->pid == getpid()) return *known;
     auto fresh = std::make_unique<Lookups>();
-    fresh->restored_from_pool = known;
+    fresh->from_parent = known;
     return current.compare_exchange_strong(known, fresh.get()) ? *fresh.release() : *known;
   }
 

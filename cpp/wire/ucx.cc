@@ -261,7 +261,7 @@ Fabric::~Fabric() {
   for (const auto& connection : connections_) close(*connection);
   if (reader_ != nullptr) library_.close_worker(reader_);
   if (server_ != nullptr) library_.close_worker(server_);
-  for (const auto& staging : passages_) library_.unmap_memory(context_, staging->handle);
+  for (const auto& staging : staging_buffers_) library_.unmap_memory(context_, staging->handle);
   if (context_ != nullptr) library_.close_context(context_);
 }
 
@@ -341,7 +341,7 @@ Fabric::StagingBuffer* Fabric::take_staging(uint64_t bytes, std::string* error) 
   uint8_t* const start = staging->allocation.get();
   staging->memory = {start + -reinterpret_cast<uintptr_t>(start) % kPageBytesMax, size};
   if (!map(staging->memory, &staging->handle, &staging->key, error)) return nullptr;
-  return passages_.emplace_back(std::move(staging)).get();
+  return staging_buffers_.emplace_back(std::move(staging)).get();
 }
 
 void Fabric::give_staging(StagingBuffer* staging) {

@@ -179,10 +179,10 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   Io pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& wait);
   std::unique_lock<std::mutex> turn();
   // The functions below require that mutex_ is held.
-  std::shared_ptr<UcxConnection> take_line(const std::string& address);
-  std::shared_ptr<UcxConnection> open_line(const std::string& address);
+  std::shared_ptr<UcxConnection> take_connection(const std::string& address);
+  std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
-  void give_line(std::shared_ptr<UcxConnection> connection);
+  void give_connection(std::shared_ptr<UcxConnection> connection);
   // Closes expired connections. Returns false while an idle connection still expects replies.
   bool drain();
   bool outlives_idling(UcxConnection& connection);
@@ -219,7 +219,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   size_t answering_ = 0;  // This many replies to emulated reads are still being sent.
   // Idle and shared connections are kept here, with the most recently used one last.
   std::deque<std::shared_ptr<UcxConnection>> connections_;
-  std::vector<std::unique_ptr<StagingBuffer>> passages_;
+  std::vector<std::unique_ptr<StagingBuffer>> staging_buffers_;
   std::vector<StagingBuffer*> idle_;
   size_t num_workers_ = 0;  // This many connections have a private worker.
   std::thread thread_;

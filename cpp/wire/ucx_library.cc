@@ -105,8 +105,8 @@ std::string printed_by(const std::function<void(FILE*)>& print) {
 std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
   std::vector<std::string> devices;
   std::istringstream lines(printed);
-  for (std::string connection; std::getline(lines, connection);) {
-    const std::string last = connection.substr(connection.rfind(' ') + 1);
+  for (std::string line; std::getline(lines, line);) {
+    const std::string last = line.substr(line.rfind(' ') + 1);
     const std::string device = last.substr(last.find('/') + 1);
     const bool wanted = rdma ? last.starts_with("rc_") || last.starts_with("dc_") ||
                                    (last.starts_with("srd/") && is_srd_asked_for())
@@ -131,14 +131,13 @@ std::string lanes_in(const std::string& printed, bool* reading) {
   std::string readers, all;
   for (size_t at = printed.find("lane["); at != std::string::npos; at = printed.find("lane[", at)) {
     const size_t end = std::min(printed.find('\n', at), printed.size());
-    const std::string connection = printed.substr(at, end - at);
+    const std::string line = printed.substr(at, end - at);
     at = end;
-    const size_t name = connection.find(':', connection.find(':') + 1) + 1;
-    const std::string lane = connection.substr(name, connection.find(' ', name) - name);
+    const size_t name = line.find(':', line.find(':') + 1) + 1;
+    const std::string lane = line.substr(name, line.find(' ', name) - name);
     if (std::ranges::any_of(kGpuLanes, [&](const char* gpu) { return lane.starts_with(gpu); }))
       continue;
-    if (connection.find(" rma") != std::string::npos)
-      readers += (readers.empty() ? "" : ", ") + lane;
+    if (line.find(" rma") != std::string::npos) readers += (readers.empty() ? "" : ", ") + lane;
     all += (all.empty() ? "" : ", ") + lane;
   }
   *reading = !readers.empty();

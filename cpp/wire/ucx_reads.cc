@@ -47,7 +47,7 @@ std::string padded_copy(const std::string& packed) {
 
 // ---- connections -------------------------------------------------------------------------------
 
-std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& address) {
+std::shared_ptr<Fabric::UcxConnection> Fabric::take_connection(const std::string& address) {
   std::shared_ptr<UcxConnection> connection;
   for (size_t i = connections_.size(); connection == nullptr && i-- > 0;) {
     if (connections_[i]->address != address) continue;
@@ -60,14 +60,14 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_line(const std::string& addr
     if (connection->users == 0) close(*connection);
     connection = nullptr;
   }
-  if (connection == nullptr && !address.empty()) connection = open_line(address);
+  if (connection == nullptr && !address.empty()) connection = open_connection(address);
   if (connection == nullptr) return nullptr;
   if (connection->reads) connections_.push_back(connection);
   ++connection->users;
   return connection;
 }
 
-std::shared_ptr<Fabric::UcxConnection> Fabric::open_line(const std::string& address) {
+std::shared_ptr<Fabric::UcxConnection> Fabric::open_connection(const std::string& address) {
   if (reader_ != nullptr) {
     // Do not connect over a link that is down: the attempt would leak resources in the shared
     // worker.
@@ -105,7 +105,7 @@ bool Fabric::open_endpoint(UcxConnection& connection) {
   return true;
 }
 
-void Fabric::give_line(std::shared_ptr<UcxConnection> connection) {
+void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
   --connection->users;
   if (connection->owed == 0) connection->moved = monotonic_now();
   if (connection->lost && connection->users == 0) close(*connection);
@@ -193,11 +193,11 @@ void* Fabric::key_of(UcxConnection& connection, const std::string& packed) {
 
 std::string Fabric::lanes(const std::string& address, bool* emulated) {
   const auto lock = turn();
-  std::shared_ptr<UcxConnection> connection = take_line(address);
+  std::shared_ptr<UcxConnection> connection = take_connection(address);
   if (connection == nullptr) return "";
   const std::string lanes = connection->lanes;
   *emulated = !connection->reads;
-  give_line(std::move(connection));
+  give_connection(std::move(connection));
   return lanes;
 }
 
@@ -221,12 +221,12 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
 Io Fabric::read_once(const std::string& address, std::span<const Copy> copies, const Deadline& wait,
                      bool* used_before) {
   auto lock = turn();
-  std::shared_ptr<UcxConnection> connection = take_line(address);
+  std::shared_ptr<UcxConnection> connection = take_connection(address);
   if (connection == nullptr) return Io::kLost;
   *used_before = std::exchange(connection->used, true);
   const Io ended = connection->reads ? read_by_lane(lock, *connection, within_regions(copies), wait)
                                      : read_by_messages(lock, *connection, copies, wait);
-  give_line(std::move(connection));
+  give_connection(std::move(connection));
   return ended;
 }
 
