@@ -1,4 +1,4 @@
-// Causes of misses, the live curve and recordings as Python sees them (kvstore/demand.py).
+// This file binds hit statistics, causes of misses and match recordings for kvstore/demand.py.
 #include <pybind11/stl.h>
 
 #include "client/admin.h"
@@ -45,7 +45,8 @@ auto interruptibly(Work&& work) {
   return without_gil_if(true, work);
 }
 
-// A tool's connection to a node or a master of wire 3.
+// HitStatsLink is a tool's connection to a node or master, which must speak wire version 3 or
+// later.
 class HitStatsLink {
  public:
   HitStatsLink(const std::string& server, const std::string& token, int64_t timeout_ns)
@@ -114,7 +115,8 @@ void count_prompts(Store& store, uint64_t engine, uint64_t loaded, uint64_t comp
 void count_unread(Store& store, const std::string& cause, uint64_t blocks) {
   const Store::Call call(store);
   const auto* const named = std::ranges::find(kUnreadNames, cause);
-  if (named == kUnreadNames.end()) raise_error("InvalidArgument", "no cause of an unread block");
+  if (named == kUnreadNames.end())
+    raise_error("InvalidArgument", "unknown cause of an unread block");
   call.current().read_counts.add_unread(static_cast<Unread>(named - kUnreadNames.begin()), blocks);
 }
 

@@ -1,4 +1,4 @@
-// A node elsewhere as Python sees it, and serving one.
+// This file binds both ends of the network: connecting to a node or cluster, and running a server.
 #include <pybind11/stl.h>
 
 #include <system_error>
@@ -64,7 +64,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
       store = connect(options, copy_threads, &failure);
       error = failure.text();
     } catch (const std::system_error& no_thread) {
-      error = std::string("no threads for a connection: ") + no_thread.what();
+      error = std::string("cannot start the connection's threads: ") + no_thread.what();
     }
   });
   if (store == nullptr)
@@ -72,7 +72,7 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   return std::make_shared<Store>(std::move(store));
 }
 
-// What a server serves, and the RDMA NICs by which it is read.
+// Serving holds the service that a server runs, and the RDMA NICs through which clients read it.
 struct Serving {
   OpenService open;
   size_t disks = 0;
@@ -95,7 +95,8 @@ std::shared_ptr<Revocations> revocations_of_node(bool in_cluster) {
   return revocations;
 }
 
-// Returns this host's physical NICs with what makes each near, in groups from the nearest on.
+// Groups this host's physical NICs by their distance from the GPU, nearest first. Each group is a
+// tuple (name of the distance, NIC names).
 py::list nics_near(const std::string& gpu, const std::string& root) {
   const Home home{{}, gpu, root};
   std::map<Nearness, py::list> groups;
@@ -106,7 +107,7 @@ py::list nics_near(const std::string& gpu, const std::string& root) {
   return ordered;
 }
 
-// Serving ends with the object; a forked child leaves its parent's alone.
+// ServerHandle owns a running server, and stops it on destruction, except in a forked child.
 class ServerHandle {
  public:
   ServerHandle(std::shared_ptr<Node> node, const std::vector<std::string>& listen,
@@ -149,7 +150,8 @@ class ServerHandle {
     options.connections_max = connections_max;
     if (hello_ns > 0) options.hello = hello_ns;
     if (stall_ns > 0) options.stall = stall_ns;
-    if (options.listen.empty()) raise_error("InvalidArgument", "a server listens somewhere");
+    if (options.listen.empty())
+      raise_error("InvalidArgument", "a server needs an address to listen on");
     std::string error;
     without_gil_if(true, [&] {
       server_ = std::shared_ptr<Server>(
@@ -200,7 +202,7 @@ class ServerHandle {
     std::ranges::for_each(server().nics(), add);
     return paths;
   }
-  // By kind of request: the counts of the buckets, and the sum in seconds.
+  // Returns the latency histogram of each request kind as (bucket counts, sum in seconds).
   py::dict latencies() const {
     py::dict kinds;
     for (size_t kind = 0; kind < Latencies::kKinds.size(); ++kind) {
@@ -218,28 +220,29 @@ class ServerHandle {
   void look_again() { server().look_again(); }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
-    auto leaving = std::move(membership_);  // With the GIL, since other threads ask it.
+    // membership_ is moved out while the GIL is held, because other Python threads read it.
+    auto leaving = std::move(membership_);
     return without_gil_if(true, [&] {
       const bool in_time = stopping.stop(deadline_after(timeout_ns));
       leaving.reset();
       return in_time;
     });
   }
-  // A node's: what it holds is told to these masters from now on.
+  // Joins the node to a cluster, and starts reporting its blocks to these masters.
   void report_to(const std::string& master, const Token& token, const std::string& advertise,
                  uint64_t copy_rate, double hot_fraction) {
-    Server& telling = server();
-    const auto log_event = [&telling](const std::string& level, const std::string& event,
+    Server& running = server();
+    const auto log_event = [&running](const std::string& level, const std::string& event,
                                       auto fields) {
-      telling.log_event(level, event, std::move(fields));
+      running.log_event(level, event, std::move(fields));
     };
     AgentOptions agent{node_,        epoch(),   machine_name(),
                        {},           copy_rate, hot_fraction,
-                       revocations_, log_event, [&telling] { telling.look_again(); }};
+                       revocations_, log_event, [&running] { running.look_again(); }};
     agent.release = KVSTORE_VERSION;
     agent.disks_full = disks_full_;
-    for (const PathCounters& path : telling.paths()) agent.paths.push_back(path.address);
-    Membership::Options options{to_addresses(master), token, telling.addresses(), advertise};
+    for (const PathCounters& path : running.paths()) agent.paths.push_back(path.address);
+    Membership::Options options{to_addresses(master), token, running.addresses(), advertise};
     for (const auto& nic : nics_) options.nics.push_back(nic.lock());
     std::erase_if(options.listen, [](const Address& bound) { return bound.local(); });
     if (options.listen.empty())
@@ -275,11 +278,11 @@ class ServerHandle {
   }
   const pid_t pid_;
   const std::shared_ptr<Revocations> revocations_;
-  std::shared_ptr<Node> node_;               // null: a master's
-  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns them.
+  std::shared_ptr<Node> node_;               // The node is null if the server belongs to a master.
+  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns these fabrics.
   std::shared_ptr<Server> server_;
   std::shared_ptr<std::atomic<uint32_t>> disks_full_ = std::make_shared<std::atomic<uint32_t>>();
-  std::shared_ptr<Membership> membership_;  // ends before the server
+  std::shared_ptr<Membership> membership_;  // The membership must be destroyed before the server.
 };
 
 // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature pybind11 asks for
@@ -293,7 +296,8 @@ void translate_lost_node(std::exception_ptr error) {
                                  ? "InvalidArgument"
                                  : "NodeUnavailable";
     const py::object type = py::module_::import("kvstore.errors").attr(name);
-    std::string message = lost.what();  // ends with the code's own words
+    // what() ends with the error code's generic text, which is stripped from the message.
+    std::string message = lost.what();
     const std::string words = ": " + lost.code().message();
     if (message.ends_with(words)) message.resize(message.size() - words.size());
     PyErr_SetString(type.ptr(), message.c_str());
@@ -355,7 +359,7 @@ void bind_remote(py::module_& m, StoreClass& store) {
     return std::pair(fabrics.empty() ? "" : fabrics.front()->version(), error);
   });
   py::register_exception_translator(translate_lost_node);
-  store.def("transport", &Store::way).def("reason", [](Store& self) {
+  store.def("transport", &Store::transport_name).def("reason", [](Store& self) {
     const Store::Call call(self);
     const std::string reason = call->reason(), gpu = call->gpu_path();
     return gpu.empty() ? reason : reason + (reason.empty() ? "" : "; ") + "GPU: " + gpu;
