@@ -106,16 +106,16 @@ class FakeNode {
     report.state.load = {true, 60'000 * kMillisecond};
     report.copies.scan = scan_;
     report.copies.scan_ends = scan_ != 0;
-    report.updates_seen = news_seen_;
+    report.updates_seen = updates_seen_;
     const auto reply = ask<wire::Reported>(*link_, report);
     scan_ = reply.copies.scan;
-    news_seen_ = reply.updates_seen;
+    updates_seen_ = reply.updates_seen;
   }
   const uint64_t epoch_;
   const std::unique_ptr<Link> link_ = connect_to_master();
   std::mutex mutex_;
   uint32_t number_ = 0;
-  uint64_t first_ = 0, scan_ = 0, news_seen_ = 0;
+  uint64_t first_ = 0, scan_ = 0, updates_seen_ = 0;
   bool dead_ = false;
 };
 

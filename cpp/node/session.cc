@@ -131,7 +131,7 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
 
 // If the message extends an unknown prefix, a new one is started from its keys. Replies keep
 // reporting it as unknown until the client registers it from the beginning.
-wire::Chained Session::name_chain(const wire::Chain& message, Nanos now) {
+wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
   if (!chain) chain = blocks_.chains.begin(hands_over.load(), now);

@@ -70,7 +70,7 @@ class Session {
   // later blocks of a chain. Returns null if the attempt id is in use or was already aborted.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, Nanos now);
   // Registers or extends a long prefix. REQUIRES: `message` has one depth for each key.
-  wire::Chained name_chain(const wire::Chain& message, Nanos now);
+  wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
   // Retries the blocks that got kOutOfSpace, after touching the whole chain again. Returns whether

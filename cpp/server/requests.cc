@@ -267,7 +267,7 @@ Outcome chain(const RequestContext& context, const wire::Chain& message, const A
   if (message.depths.size() != message.keys.size())
     return refused("a Chain needs one depth per key");
   if (message.hands_over) context.store->begin_handovers();
-  return answer_with(context.store->session().name_chain(message, arrival.now));
+  return answer_with(context.store->session().register_prefix(message, arrival.now));
 }
 
 Outcome explain(const RequestContext& context, const wire::Explain& message) {

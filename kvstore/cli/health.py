@@ -10,7 +10,7 @@ from typing import Any, Final
 from kvstore import _core
 from kvstore.cli.tenants import ASK_S, call, each_master
 from kvstore.daemon.health import (
-    MasterStanding,
+    MasterStatus,
     Problem,
     diagnose,
     problem,
@@ -29,7 +29,7 @@ class Health:
     """
 
     problems: list[Problem]
-    masters: list[MasterStanding]
+    masters: list[MasterStatus]
     nodes: list[dict[str, Any]]
     sums: dict[str, int]
     servers: str
@@ -47,7 +47,7 @@ class _Answer:
 
     server: str
     version: str
-    status: MasterStanding | None = None
+    status: MasterStatus | None = None
     report: Mapping[str, Any] | None = None
     leader: str = ""  # Only masters older than 0.5 report the leader's name in this field.
 
@@ -89,7 +89,7 @@ def health_at(servers: str, token: bytes) -> Health:
         if not masters and not sums["index_bytes"]:
             nodes = [node | {"version": f"{best.version}.x"} for node in nodes]
         if best.leader and all(each.role != "leader" for each in masters):
-            masters.append(MasterStanding(best.leader, role="leader"))
+            masters.append(MasterStatus(best.leader, role="leader"))
         problems = diagnose(nodes, masters)
     if masters:
         problems = _with_unanswered(problems, errors)
@@ -138,15 +138,15 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         return _Answer(server, version, own, reply)
     older = reply["master"]
     role = "leader" if older["leads"] else "standby"
-    own = MasterStanding(server, version, role, older["behind"], older["state_up"])
+    own = MasterStatus(server, version, role, older["behind"], older["state_up"])
     knows_leader = older["term"] > 0 and older["state_up"]
     return _Answer(server, version, own, leader=older.get("leader", "another") * knows_leader)
 
 
-def _masters_in(report: Mapping[str, Any]) -> list[MasterStanding]:
-    return [MasterStanding(**_known(MasterStanding, each)) for each in report["masters"]]
+def _masters_in(report: Mapping[str, Any]) -> list[MasterStatus]:
+    return [MasterStatus(**_known(MasterStatus, each)) for each in report["masters"]]
 
 
-def _known(kind: type[Problem | MasterStanding], reply: Mapping[str, Any]) -> dict[str, Any]:
+def _known(kind: type[Problem | MasterStatus], reply: Mapping[str, Any]) -> dict[str, Any]:
     """Keeps only the fields that the dataclass `kind` has, since a newer master may send more."""
     return {field.name: reply[field.name] for field in fields(kind)}

@@ -139,7 +139,7 @@ class Problem:
 
 
 @dataclass(frozen=True, slots=True)
-class MasterStanding:
+class MasterStatus:
     """The status of one master of a cluster. `version` is empty if unknown. `behind` means that
     another master receives reports from more nodes, and `state_up` that etcd or the state file
     works.
@@ -166,7 +166,7 @@ def ranked(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def diagnose(
-    nodes: Sequence[Mapping[str, Any]], masters: Sequence[MasterStanding], failed_removals: int = 0
+    nodes: Sequence[Mapping[str, Any]], masters: Sequence[MasterStatus], failed_removals: int = 0
 ) -> list[Problem]:
     """Returns all current health problems, the most severe first. A node's dict may lack fields
     that an older server does not report.
@@ -211,7 +211,7 @@ def _of_node(node: Mapping[str, Any]) -> Iterator[Problem]:
         yield problem("replicas_missing", address, f"{node['short_blocks']:,} of its blocks")
 
 
-def _of_masters(masters: Sequence[MasterStanding]) -> Iterator[Problem]:
+def _of_masters(masters: Sequence[MasterStatus]) -> Iterator[Problem]:
     if masters and all(each.role != "leader" for each in masters):
         yield problem("no_leader")
     for each in masters:

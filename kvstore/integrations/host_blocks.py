@@ -105,7 +105,7 @@ class HostBlocks:
         for block in list(self._blocks.values()):
             self._forget(block)
 
-    def tell_again(self) -> None:
+    def report_again(self) -> None:
         """Queues all stored blocks to be reported again, after the listener has lost its state."""
         self._unreported.clear()
         for block in self._blocks.values():

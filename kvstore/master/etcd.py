@@ -38,7 +38,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from kvstore import __version__, _core
-from kvstore.daemon.health import MasterStanding
+from kvstore.daemon.health import MasterStatus
 from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
@@ -165,7 +165,7 @@ class EtcdState:
             self._post("kv/put", {**line, "lease": self._lease})
             self._published = (self._lease, nodes)
 
-    def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStanding, ...]:
+    def _list_masters(self, leader: Any, masters: Any, about: Any) -> tuple[MasterStatus, ...]:
         """Returns the status of the other masters, and updates the about/ keys in etcd."""
         heard = {self._name_in(kv, "masters"): int(_value_in(kv)) for kv in masters}
         records = {self._name_in(kv, "about"): json.loads(_value_in(kv)) for kv in about}
@@ -183,13 +183,13 @@ class EtcdState:
             address, version = names.get(lease, (f"etcd lease {lease}", "before 0.5"))
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
-            others.append(MasterStanding(address, version, role, behind))
+            others.append(MasterStatus(address, version, role, behind))
         # A silent master counts as missing only until the number of running masters has recovered.
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
         self._strike_off(silent, missed)
-        return (*others, *(MasterStanding(at, records[at]["version"]) for at in missed))
+        return (*others, *(MasterStatus(at, records[at]["version"]) for at in missed))
 
     def _strike_off(self, silent: list[str], missed: list[str]) -> None:
         now = time.monotonic()

@@ -12,7 +12,7 @@ from typing import Any, Final
 from kvstore import __version__, _core
 from kvstore.daemon.health import (
     CAUSES,
-    MasterStanding,
+    MasterStatus,
     Problem,
     diagnose,
     problem,
@@ -86,10 +86,10 @@ class HealthWatch:
             node["blocks_removals"] = node["epoch"] in blocking
         return nodes
 
-    def masters(self) -> list[MasterStanding]:
+    def masters(self) -> list[MasterStatus]:
         """Returns the status of this master, and of the others while etcd is reachable."""
         state, role = self._leadership, "leader" if self._master.leadership()[1] else "standby"
-        own = MasterStanding(self._address, __version__, role, state.behind, not state.trouble)
+        own = MasterStatus(self._address, __version__, role, state.behind, not state.trouble)
         return sorted([own, *state.other_masters], key=lambda each: each.address)
 
     def tick(self) -> None:

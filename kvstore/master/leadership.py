@@ -14,7 +14,7 @@ from dataclasses import astuple, replace
 from typing import Any, TypeVar
 
 from kvstore import _core
-from kvstore.daemon.health import MasterStanding
+from kvstore.daemon.health import MasterStatus
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 from kvstore.master.cluster import members
@@ -45,7 +45,7 @@ class Leadership:
         self.leader = ""  # `leader` has the leader's host and address as of the last sync.
         self.behind = False  # A master is behind if another one hears from more nodes.
         # The list of other masters is empty while etcd is unreachable.
-        self.other_masters: tuple[MasterStanding, ...] = ()
+        self.other_masters: tuple[MasterStatus, ...] = ()
         if state is None:
             master.set_quotas({})
         else:

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from kvstore.daemon.health import MasterStanding
+from kvstore.daemon.health import MasterStatus
 from kvstore.errors import InvalidArgument, KvstoreError
 
 FOR_EVER: Final = 2**63 - 1
@@ -68,7 +68,7 @@ class Synced:
     roster: dict[str, bytes] = field(default_factory=dict)
     leader: str = ""  # `leader` has the leader's host and address as stored in etcd.
     refusal: str = ""  # If etcd rejected a write during this sync, `refusal` has the error.
-    other_masters: tuple[MasterStanding, ...] = ()
+    other_masters: tuple[MasterStatus, ...] = ()
 
 
 class State(Protocol):

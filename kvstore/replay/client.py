@@ -99,7 +99,7 @@ class Mismatch:
 
 
 @dataclass(slots=True)
-class Tally:
+class ReplayCounters:
     """Holds one replay client's counters, and the duration in seconds of each of its calls."""
 
     hit_blocks: int = 0
@@ -122,7 +122,7 @@ class Tally:
         return {**values, "mismatches": [asdict(each) for each in self.mismatches]}
 
     @classmethod
-    def from_dict(cls, values: dict[str, Any]) -> Tally:
+    def from_dict(cls, values: dict[str, Any]) -> ReplayCounters:
         """Rebuilds the counters from the result of `as_dict`."""
         tally = cls(**values)
         tally.unread, tally.unstored = Counter(tally.unread), Counter(tally.unstored)
@@ -141,7 +141,7 @@ class Client:
         self.spec = work.spec
         self.progress = progress  # This callback receives the index of each completed request.
         self.orphans = orphans
-        self.tally = Tally()
+        self.tally = ReplayCounters()
         shape = (work.chain_blocks_max, work.block_bytes)
         try:
             self.buffer: Uint8Array = np.empty(shape, dtype=np.uint8)
@@ -150,7 +150,7 @@ class Client:
                 f"no memory for a client's buffer of {shape[0]} blocks of {shape[1]} bytes"
             ) from error
 
-    def run(self, tasks: Iterable[Task]) -> Tally:
+    def run(self, tasks: Iterable[Task]) -> ReplayCounters:
         """Runs all tasks, each no earlier than its due time, and returns the client's counters."""
         start_s = time.perf_counter()
         for task in tasks:

@@ -26,7 +26,7 @@ from typing import Any, Final
 import kvstore
 from kvstore import _core, errors
 from kvstore.errors import InvalidArgument, KvstoreError
-from kvstore.replay.client import CALL_TIMEOUT_S, Tally, Task, Work, settle
+from kvstore.replay.client import CALL_TIMEOUT_S, ReplayCounters, Task, Work, settle
 from kvstore.replay.replay import (
     ReplayOptions,
     ReplayReport,
@@ -308,15 +308,15 @@ class _Run:
         for client, tasks in zip(self.clients, dealt, strict=True):
             client.write([setup, *map(astuple, tasks), None])
 
-    def collect(self) -> tuple[list[Tally], set[str]]:
+    def collect(self) -> tuple[list[ReplayCounters], set[str]]:
         """Starts the clients once all are ready, and returns their counters and transports."""
         ready: dict[Child, str] = {}
-        tallies: dict[Child, Tally] = {}
+        tallies: dict[Child, ReplayCounters] = {}
         for client, message in self._messages(tallies):
             if "done" in message:
                 self.progress()
             elif "tally" in message:
-                tallies[client] = Tally.from_dict(message["tally"])
+                tallies[client] = ReplayCounters.from_dict(message["tally"])
             elif "ready" in message:
                 ready[client] = message["ready"]
                 if len(ready) == len(self.clients):
@@ -327,7 +327,9 @@ class _Run:
                 raise _error_of(client, message["error"])
         return [tallies[client] for client in self.clients], set(ready.values())
 
-    def _messages(self, finished: dict[Child, Tally]) -> Iterator[tuple[Child, dict[str, Any]]]:
+    def _messages(
+        self, finished: dict[Child, ReplayCounters]
+    ) -> Iterator[tuple[Child, dict[str, Any]]]:
         with selectors.DefaultSelector() as selector:
             for child in self.watched:
                 selector.register(child, selectors.EVENT_READ, child)

@@ -27,7 +27,15 @@ import kvstore
 from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.replay.checkers import OrphanCounter
-from kvstore.replay.client import MISMATCHES_MAX, SAVED_BY, Client, Mismatch, Tally, Task, Work
+from kvstore.replay.client import (
+    MISMATCHES_MAX,
+    SAVED_BY,
+    Client,
+    Mismatch,
+    ReplayCounters,
+    Task,
+    Work,
+)
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
 # One block is the smallest free reserve, because 0 makes the store choose its default.
@@ -327,7 +335,7 @@ def _rate(amounts: Sequence[int], seconds: Sequence[float]) -> float:
 def make_report(
     options: ReplayOptions,
     summary: TraceSummary,
-    tallies: Sequence[Tally],
+    tallies: Sequence[ReplayCounters],
     *,
     transport: str,
     evictions: int,

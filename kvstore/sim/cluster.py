@@ -4,7 +4,7 @@
 blocks in DRAM, and stream its KV to a decode instance during the prefill. Decode instances run
 continuous batches. Each link carries one copy of blocks at a time.
 
-`serve_coupled` models colocated instances. Only the random router uses randomness.
+`serve_colocated` models colocated instances. Only the random router uses randomness.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ def serve(
     return run
 
 
-def serve_coupled(
+def serve_colocated(
     requests: Sequence[Served],
     instances: int,
     mode: str = "whole",

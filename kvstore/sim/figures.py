@@ -12,7 +12,7 @@ from kvstore.conductor.admission import Objectives
 from kvstore.conductor.conductor import ConductorOptions
 from kvstore.conductor.cost import A800_LLAMA_70B_SERVED, preset
 from kvstore.replay.workload import BLOCK_TOKENS
-from kvstore.sim.cluster import Run, serve, serve_coupled, within
+from kvstore.sim.cluster import Run, serve, serve_colocated, within
 from kvstore.sim.engine import Served
 
 Figures = dict[str, float]
@@ -22,14 +22,14 @@ SHARED_IDS: Final = 1 << 40  # Shared blocks are numbered from here, and unique 
 def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
     """Runs one simulation with the settings from an experiment file.
 
-    Settings that include `instances` go to `serve_coupled`, and others to `ConductorOptions`.
+    Settings that include `instances` go to `serve_colocated`, and others to `ConductorOptions`.
     `cost` names a preset cost model, and `step_request_s` overrides that field of the preset.
     """
     rest = dict(settings)
     cost = preset(rest.pop("cost", A800_LLAMA_70B_SERVED.name))
     cost = replace(cost, step_request_s=rest.pop("step_request_s", cost.step_request_s))
     if "instances" in rest:
-        return serve_coupled(requests, cost=cost, **rest)
+        return serve_colocated(requests, cost=cost, **rest)
     return serve(requests, ConductorOptions(cost=cost, **rest))
 
 

@@ -52,7 +52,7 @@ def test_replicas_come_back_after_each_kill(pool):
     last = nodes[0].address
     until(lambda: pool.states()[last]["short_blocks"] == 8 * CHAIN_BLOCKS, 30)
     assert (
-        "128 copies of blocks are short of replicas" in command("stat", pool.master.address).stdout
+        "128 copies of blocks are under-replicated" in command("stat", pool.master.address).stdout
     )
     assert f'kvstore_member_short_blocks{{node="{last}"}} 128.0' in metrics_of(pool.master)
     joined = pool.node("e", metrics="127.0.0.1:0")

@@ -23,7 +23,7 @@ import kvstore
 from kvstore.cli import doctor
 from kvstore.cli import health as asking
 from kvstore.cli.health import health_at
-from kvstore.daemon.health import MasterStanding, by_cause, diagnose, problem
+from kvstore.daemon.health import MasterStatus, by_cause, diagnose, problem
 from kvstore.master import health
 from kvstore.master.etcd import EtcdState
 from kvstore.replay.processes import NodeAddress
@@ -51,7 +51,7 @@ def new_chains(store, blocks=1):
 def test_problems_are_ranked_and_a_long_list_is_cut():
     nodes = [{"address": f"n{n}", "suspect": n > 1, "disks_off": 1} for n in range(9)]
     nodes[1] |= {"restarting": True}
-    found = diagnose(nodes, [MasterStanding("m", role="standby")])
+    found = diagnose(nodes, [MasterStatus("m", role="standby")])
     assert [sentence for sentence, _ in by_cause(found)] == [
         "No master leads.",
         "A node does not report: n2, n3, n4, n5, n6 and 2 more.",

@@ -15,7 +15,7 @@ from test_status import fetch, page_of
 
 import kvstore
 from kvstore import _core
-from kvstore.daemon.health import MasterStanding, diagnose
+from kvstore.daemon.health import MasterStatus, diagnose
 from kvstore.demand import CAUSES, UNREAD_CAUSES
 from kvstore.integrations.mooncake import MooncakeDistributedStore, ReplicateConfig
 from kvstore.master.status import History, status_page
@@ -225,7 +225,7 @@ def test_the_page_names_the_leader_etcd_copies_and_what_is_beyond_a_quota():
     with kvstore.open(SPEC, dram=2 * MIB) as store:
         demand = store.demand()
 
-    masters = [MasterStanding("<u> m:1", role="leader", state_up=False)]
+    masters = [MasterStatus("<u> m:1", role="leader", state_up=False)]
     problems = diagnose([node], masters)
     watch = SimpleNamespace(problems=problems, nodes=lambda: [node], masters=lambda: masters)
     summary = {"tenants": [tenant], "namespaces": spaces}

@@ -63,7 +63,7 @@ def test_blocks_come_move_and_go_with_their_node(tmp_path):
         assert store.prefetch(keys_of(store, 45)) == CHAIN_BLOCKS
         assert listener.listed()[45, 0] == DRAM
         listener.tiers.clear()
-        listener.blocks.tell_again()
+        listener.blocks.report_again()
         # The promotion has demoted other blocks, for which the SSD may still be making room.
         until(lambda: set(listener.listed()) == held(store, range(60)))
 

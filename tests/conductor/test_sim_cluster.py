@@ -18,7 +18,7 @@ from kvstore.conductor.cost import A800_LLAMA_70B_SERVED as COST
 from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Workload, make_trace, read_trace
-from kvstore.sim.cluster import Run, requests_of, serve, serve_coupled, within
+from kvstore.sim.cluster import Run, requests_of, serve, serve_colocated, within
 from kvstore.sim.engine import MODES, Engine, Served
 
 OPTIONS = ConductorOptions(prefill_instances=3, decode_instances=2)
@@ -53,7 +53,7 @@ def test_no_request_is_lost_and_time_runs_on(router: str, admission: str) -> Non
 
 @pytest.mark.parametrize("mode", MODES)
 def test_coupled_instances_serve_all(mode: str) -> None:
-    check_run(serve_coupled(busy_trace(1), 6, mode))
+    check_run(serve_colocated(busy_trace(1), 6, mode))
 
 
 def test_the_same_seed_makes_the_same_decisions() -> None:
@@ -143,6 +143,6 @@ def test_an_hour_on_20_instances_takes_seconds(trace_dir: Path) -> None:
 
 def test_wrong_clusters_are_refused() -> None:
     with pytest.raises(InvalidArgument, match="whole, prefix"):
-        serve_coupled([], 2, "both")
+        serve_colocated([], 2, "both")
     with pytest.raises(InvalidArgument, match="1 instance"):
-        serve_coupled([], 0)
+        serve_colocated([], 0)

@@ -94,7 +94,7 @@ def test_memory_that_cannot_be_used_is_refused(gpu: Any) -> None:
     with kvstore.open(SPEC, dram=8 * MIB) as store:
         keys = store.keys(range(32))
         for mixed in ([there.as_(there.there[0]), kv[0]], [kv[0], there.as_(there.there[0])]):
-            with pytest.raises(InvalidArgument, match="block 1 is not where those before it are"):
+            with pytest.raises(InvalidArgument, match="block 1 is not on the same device"):
                 store.put(keys, mixed)
         stray = there.as_(there.there)
         stray.shift = 0

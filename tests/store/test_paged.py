@@ -383,7 +383,7 @@ def test_wrong_pages_are_named(store: kvstore.Store) -> None:
         for call in (cache.save, cache.load):
             with pytest.raises(InvalidArgument, match=why):
                 call(keys, pages)
-    with pytest.raises(InvalidArgument, match=r"pages\[2\] is 0, as one before"):
+    with pytest.raises(InvalidArgument, match=r"pages\[2\] is 0, a duplicate"):
         cache.load(keys, [0, 1, 0])
     assert cache.save(keys, [0, 0, 0]).ok  # a page may be saved as often as one likes
     assert cache.save(keys[:0], []).ok

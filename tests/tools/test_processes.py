@@ -19,7 +19,7 @@ from builders import write_private
 import kvstore
 from kvstore.errors import InvalidArgument, KvstoreError
 from kvstore.replay import client
-from kvstore.replay.client import Mismatch, Tally
+from kvstore.replay.client import Mismatch, ReplayCounters
 from kvstore.replay.processes import NodeAddress, replay_by_processes, running_node
 from kvstore.replay.replay import ReplayOptions, ReplayReport, make_report, plan, replay
 from kvstore.replay.workload import make_trace, read_trace, summarize, write_trace
@@ -153,8 +153,10 @@ def test_a_running_node_is_used_and_left_as_it_was(node: NodeAddress) -> None:
 
 
 def test_figures_of_all_clients_are_one() -> None:
-    def tally(first: int) -> Tally:
-        made = Tally(hit_blocks=3, hit_tokens=9, written_blocks=2, wrong_bytes=8, late_s=first)
+    def tally(first: int) -> ReplayCounters:
+        made = ReplayCounters(
+            hit_blocks=3, hit_tokens=9, written_blocks=2, wrong_bytes=8, late_s=first
+        )
         made.match_s, made.get_s, made.put_s = [first, 1.0], [0.5], [0.25, 0.25]
         made.unread["corrupt"] += 1
         made.unstored["out_of_space"] += first
@@ -241,7 +243,7 @@ def test_a_client_tells_of_wrong_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = serve(monkeypatch, connect, lines_for(ReplayOptions(block_bytes=64)))
     assert answers[0] == {"ready": "shm"}
     assert answers[1:-1] == [{"done": index} for index in range(len(TRACE))]
-    tally = Tally.from_dict(answers[-1]["tally"])
+    tally = ReplayCounters.from_dict(answers[-1]["tally"])
     assert tally.wrong_bytes == len(tally.get_s) > 10
     assert len(tally.mismatches) == 10
     assert isinstance(tally.mismatches[0], Mismatch)

@@ -266,7 +266,7 @@ class HostEvents(SaveEvents):
             )
             self._moved, self._cleared, self._outdated = [], False, False
         if cleared:
-            blocks.tell_again()
+            blocks.report_again()
         if outdated:
             blocks.forget_all()
         for each in moved:
