@@ -24,8 +24,9 @@ wire::RecentHitStats counts_of(const HitStats::Space& space) {
 }
 
 wire::MatchCount blocks_of(const HitStats::Space& space) {
-  const uint64_t hits = space.dram_hits.load() + space.ssd_hits.load();
-  return {space.digest, counts_of(space).matched, hits};
+  // The hits are raised last and read first, so they never exceed the requests.
+  const uint64_t hits = space.match_hits.load();
+  return {space.digest, space.match_requested.load(), hits};
 }
 
 wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
@@ -102,6 +103,12 @@ void HitStats::mark(Space& space, Nanos now) {
 }
 
 void HitStats::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {
+  space.match_requested += keys.size();
+  space.match_hits += hits;
+  count_blocks(space, keys, hits, on_disk, now);
+}
+
+void HitStats::count_blocks(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now) {
   if (keys.empty()) return;
   mark(space, now);
   const auto add = [](std::atomic<uint64_t>& sum, uint64_t blocks) {
@@ -121,7 +128,7 @@ void HitStats::count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos
 size_t HitStats::count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now) {
   size_t held = hits;
   while (cut_off && held < keys.size() && holdings_.holds(keys[held], space.seed)) ++held;
-  count(space, keys, held, holdings_.count_on_disk(keys.first(held), space.seed), now);
+  count_blocks(space, keys, held, holdings_.count_on_disk(keys.first(held), space.seed), now);
   return held - hits;
 }
 

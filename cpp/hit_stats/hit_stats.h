@@ -34,6 +34,8 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
+    // These are the blocks asked for and found by matches alone, without the adapters' look-ups.
+    std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
     wire::Label label;
@@ -75,6 +77,7 @@ class HitStats {
   Recorder recorder;
 
  private:
+  void count_blocks(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
   // Takes a snapshot of the counters if one is due. Call it before changing them.
   void mark(Space& space, Nanos now);
   void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.

@@ -44,7 +44,6 @@ struct Peer {
   PeerProcess process;  // Peers::enter() sets the process once, for a client that maps the pool.
   wire::ListedSession listed;  // This description is constant after Peers::enter().
   Nanos opened = 0;            // The opening time is constant after Peers::enter().
-  uint64_t watch = 0;
   // `control` is the control connection's id, or zero if it was lost. Peers::mutex_ guards it.
   uint64_t control = 0;
   Trails trails;
