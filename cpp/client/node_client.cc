@@ -189,6 +189,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
     if (status != Status::kOk || rest.statuses[i] != Status::kExists) status = rest.statuses[i];
   }
   outcome.stale |= rest.stale;
+  outcome.visible &= rest.visible;
   outcome.message = rest.message;
   return outcome;
 }
