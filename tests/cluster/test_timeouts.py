@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from etcd import free_port
 from nodes import MasterProcess, NodeProcess, assert_within, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, bytes_of, keys_of, put, read
+from ports import free_port
 from relay import Relay
 
 import kvstore

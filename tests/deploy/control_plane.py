@@ -16,9 +16,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
-from etcd import free_port
 from fake_host import Object
 from nodes import until
+from ports import free_port
 
 START_S = 180
 CONTROLLERS = "deployment,replicaset,daemonset,statefulset,serviceaccount,garbagecollector"

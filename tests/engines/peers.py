@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -61,12 +60,6 @@ def mooncake_calls(address, seed, count, *more, release="mooncake"):
     environment = os.environ | {"PYTHONPATH": str(ENGINES / release)}
     environment["LD_LIBRARY_PATH"] = str(ENGINES / release / "cuda")
     return output_of(*alone, *script, "-", seed, count, *more, environment=environment).splitlines()
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def environment_with(folder, *engines):

@@ -4,7 +4,8 @@ import json
 from contextlib import ExitStack, contextmanager
 
 from nodes import until
-from peers import ENGINES, NEEDS_PEERS, Program, environment_with, free_port
+from peers import ENGINES, NEEDS_PEERS, Program, environment_with
+from ports import free_port
 from vllm_engine import PYTHON, Engine, assert_same, prompts, usage
 
 pytestmark = NEEDS_PEERS

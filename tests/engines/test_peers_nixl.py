@@ -11,8 +11,9 @@ from urllib.request import Request
 import pytest
 from builders import same_package
 from nodes import NodeProcess, until
-from peers import ENGINES, EXAMPLES, NEEDS_PEERS, free_port, output_of
+from peers import ENGINES, EXAMPLES, NEEDS_PEERS, output_of
 from pool import Pool
+from ports import free_port
 from vllm_engine import MIB, Engine, packages_in, prompts, usage
 from vllm_servers import NAME, Server, complete, metric, page
 

@@ -22,6 +22,7 @@ from peers import (
     free_port,
     output_of,
 )
+from ports import free_port
 from vllm_engine import MIB, Engine, prompts, usage
 from vllm_servers import conducted, metric
 

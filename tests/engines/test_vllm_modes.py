@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from nodes import until
-from peers import free_port
+from ports import free_port
 from vllm_engine import (
     NEEDS_VLLM,
     OLD_VLLM,

@@ -8,8 +8,9 @@ from pathlib import Path
 from urllib.request import Request
 
 from nodes import until
-from peers import ENGINES, NEEDS_PEERS, Program, free_port
+from peers import ENGINES, NEEDS_PEERS, Program
 from pool import Pool
+from ports import free_port
 from vllm_engine import MIB, PYTHON, prompts, vllm_environment
 from vllm_servers import NAME, Server, complete, metric, page
 

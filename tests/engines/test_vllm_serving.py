@@ -20,7 +20,8 @@ from urllib.request import Request, urlopen
 import pytest
 from builders import same_package
 from nodes import until
-from peers import Program, environment_with, free_port
+from peers import Program, environment_with
+from ports import free_port
 from vllm_engine import (
     MIB,
     NEEDS_VLLM,

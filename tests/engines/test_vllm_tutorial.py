@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 from builders import same_package
-from peers import Program, environment_with, free_port
+from peers import Program, environment_with
+from ports import free_port
 from vllm_engine import NEEDS_VLLM, PYTHON
 
 PAGE = (Path(__file__).parents[2] / "docs" / "tutorial.md").read_text()

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import socket
 import subprocess
 import urllib.request
 import weakref
@@ -11,13 +10,9 @@ from pathlib import Path
 
 import pytest
 from nodes import Server, until
+from ports import free_port
 
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        return listening.getsockname()[1]
 
 
 class EtcdProcess(Server):

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from builders import same_package
+from ports import restartable
 from warm import WarmPython
 
 import kvstore
@@ -124,7 +125,7 @@ class NodeProcess(Server):
         number = len(list(folder.glob("node-*.log")))
         self.path = str(folder / f"node-{number}.sock")
         self._log = folder / f"node-{number}.log"
-        self.addresses = list(listen)
+        self.addresses = list(listen if host else map(restartable, listen))
         self.process: subprocess.Popen[bytes]
         self.start()
 
@@ -241,7 +242,7 @@ class MasterProcess(Server):
         self._package = package
         self._log = folder / "master.log"
         self._flags = flags
-        self.addresses = [listen, "127.0.0.1:0"]
+        self.addresses = [restartable(listen), restartable("127.0.0.1:0")]
         self.start()
 
     def start(self) -> None:
