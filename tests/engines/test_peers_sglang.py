@@ -19,7 +19,6 @@ from peers import (
     NEEDS_PEERS,
     Program,
     environment_with,
-    free_port,
     output_of,
 )
 from ports import free_port
