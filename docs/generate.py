@@ -87,7 +87,9 @@ def all_metrics() -> Iterator[str]:
     tenant = {**counts, "tenant": "", "model": "", "quota": {"": 0}}
     space = (b"x", b"", b"", b"", 1, 0, 0, [0] * len(CAUSES), [0] * len(UNREAD_CAUSES))
     space = (*space, (0, 0, 0), (0.0, (0, 0, 0), 0, 0))
-    demand = demand_of(([space], (1, 0, "", [(1, 0.0, True)], 0, 0, 0.0, 0, 0.0), 0.0, "lru", 0.0))
+    demand = demand_of(
+        ([space], (1, 0, "", [(1, 0.0, True)], 0, 0, 0.0, 0, 0.0, 0.0), 0.0, "lru", 0.0)
+    )
     daemons = {
         "node": [
             *metrics.node_figures(zeros, state),
