@@ -1,4 +1,4 @@
-// What a fleet says to its master, without nodes or blocks (workloads/sizes.py).
+// This program sends a fleet's messages to a master, without real nodes or blocks (workloads/sizes.py).
 //
 //   fleet MASTER NODES BLOCKS_A_NODE
 //
@@ -22,6 +22,9 @@ namespace {
 constexpr uint16_t kRanks = 8;
 constexpr uint64_t kKnown = 1562, kNew = 72, kDecoded = 8;
 constexpr uint64_t kBlocksInReport = 2048;
+// So many turns may overlap. One at a time, a turn's 153 round trips would bound the rate while the
+// master is idle half of the time.
+constexpr size_t kEngines = 16;
 
 Address master;
 
@@ -45,7 +48,7 @@ Answer ask(Link& link, const auto& message) {
   return answer;
 }
 
-// It holds the blocks [first, end) of an endless chain of its own.
+// A FakeNode holds the blocks [first, end) of an endless chain of its own.
 class FakeNode {
  public:
   explicit FakeNode(uint64_t epoch) : epoch_(epoch) {
@@ -172,8 +175,10 @@ int main(int count, char** words) {
   spare->fill(blocks);
   std::cout << "filled" << std::endl;
 
-  const auto link = connect_to_master();
-  uint64_t map_version = 0, epoch = num_nodes + 1;
+  std::array<std::unique_ptr<Link>, kEngines> links;
+  std::ranges::generate(links, connect_to_master);
+  std::array<uint64_t, kEngines> map_versions{};
+  uint64_t epoch = num_nodes + 1;
   for (int rate = 0, seconds = 0, with_events = 0; std::cin >> rate >> seconds >> with_events;) {
     std::jthread events([&] {
       if (with_events == 0) return;
@@ -184,12 +189,18 @@ int main(int count, char** words) {
       ask<wire::Cleared>(*connect_to_master(), wire::Clear{});
       for (const auto& node : nodes) node->report(0, std::min(kBlocksInReport, blocks / 64));
     });
-    std::vector<Nanos> times;
+    std::vector<Nanos> times(static_cast<size_t>(rate * seconds));
     const Nanos began = monotonic_now();
-    while (std::ssize(times) < rate * seconds) {
-      sleep_until(began + std::ssize(times) * 1'000 * kMillisecond / rate);
-      times.push_back(turn(*link, *nodes[times.size() % num_nodes], &map_version));
-    }
+    const auto take_turns = [&](size_t engine) {
+      for (size_t i = 0; i < times.size(); ++i) {
+        if (i % num_nodes % kEngines != engine) continue;  // Each node belongs to one engine.
+        sleep_until(began + static_cast<Nanos>(i) * 1'000 * kMillisecond / rate);
+        times[i] = turn(*links[engine], *nodes[i % num_nodes], &map_versions[engine]);
+      }
+    };
+    std::vector<std::thread> engines;
+    while (engines.size() < kEngines) engines.emplace_back(take_turns, engines.size());
+    for (std::thread& engine : engines) engine.join();
     const double spent_s = static_cast<double>(monotonic_now() - began) / 1e9;
     std::ranges::sort(times);
     std::cout << static_cast<double>(times.size()) / spent_s << " "

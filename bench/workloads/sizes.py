@@ -91,11 +91,12 @@ def turn(run: Run, tokens: int = 100_000, policy: str = "adaptive") -> None:
             measure("a next turn", next_turn)
 
 
-def fleet(run: Run, nodes: int = 128, keys: int = 100_000_000, rate: int = 128) -> None:
+def fleet(run: Run, nodes: int = 128, keys: int = 100_000_000, rate: int = 256) -> None:
     """One master with so many synthetic nodes and shard keys, and so many turns a second.
 
     A turn is that of the workload `turn`, in blocks of 64 tokens, and evicts as much as it stores.
-    The last rounds have a node's death, a join and a clear. It needs 3 GiB.
+    Up to 16 turns overlap. The last rounds have a node's death, a join and a clear.
+    The workload needs 3 GiB.
     """
     own_loopback()
     program = compiled(run.folder, "fleet")
