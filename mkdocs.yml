@@ -33,6 +33,7 @@ nav:
   - Get started:
       - Overview: index.md
       - Tutorial: tutorial.md
+      - From a pilot to production: production.md
       - What works with what: compatibility.md
   - Guides:
       - Engines:
@@ -63,6 +64,7 @@ nav:
           - Traces and models: traces.md
           - Eviction: eviction.md
   - Reference:
+      - Glossary: glossary.md
       - Command line: cli.md
       - Python: python-reference.md
       - Versions and upgrades: versions.md
