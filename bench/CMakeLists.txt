@@ -3,7 +3,7 @@
 set(KVSTORE_UCX_FOLDER "" CACHE PATH "The folder with UCX's include/ and lib/, for the program `ucx`")
 set(CMAKE_RUNTIME_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
 
-# These take only the few sources that they need, so that a workload starts within seconds.
+# Each program compiles only the sources that it needs, so that a workload starts within seconds.
 function(kvstore_benchmark name level)
   kvstore_sources(sources values/crc32c.cc values/copy_loop.cc ${ARGN})
   add_executable(${name} EXCLUDE_FROM_ALL native/${name}.cc ${sources})

@@ -1,8 +1,9 @@
-"""What all workloads measure with: rounds, figures, and the one harness for puts and gets.
+"""Provides rounds, result tables and the put/get harness that all benchmark workloads share.
 
-The rules: what is compared takes turns in one run, a ratio is taken within a round, a figure is the
-median over the rounds, every payload is verified outside the clock, and a peer has its best
-settings. This also runs on the packages of older commits, so it uses little of ours.
+Compared systems ("sides") take turns within one run. Ratios are computed within a round, and each
+reported figure is the median over the rounds. Every payload is verified outside the timed section,
+and other stores run with their best settings. This module also runs against older commits, so it
+uses little of kvstore's API.
 """
 
 from __future__ import annotations
@@ -30,24 +31,27 @@ from kvstore.replay.processes import NodeAddress
 T = TypeVar("T")
 Array = npt.NDArray[Any]
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
-SMALL, MEDIUM, LARGE = (4 * KIB, 128), (64 * KIB, 64), (MIB, 32)  # a block's bytes, a call's blocks
-SLICE_BYTES = 64 * MIB  # of one side, before the next has its turn
+# Each shape is (bytes per block, blocks per call).
+SMALL, MEDIUM, LARGE = (4 * KIB, 128), (64 * KIB, 64), (MIB, 32)
+# Each compared system moves this many bytes before the next one takes its turn.
+SLICE_BYTES = 64 * MIB
 TRANSPORTS = {"shm": "shared memory", "tcp": "TCP"}
 
 
 @dataclass
 class Run:
-    """One run of a workload. `folder` is removed after it."""
+    """Holds the settings and results of one workload run. `folder` is deleted afterwards."""
 
     folder: Path
     count: int
     scale: float
-    pass_turn: Callable[[], None]  # It returns when the other commit has had its turn.
+    # `pass_turn` blocks until the commit given by --against has had its turn.
+    pass_turn: Callable[[], None]
     tables: Tables = field(default_factory=dict)
-    number: int = 0  # of the round
+    number: int = 0  # This is the current round, which is negative during warm-up.
 
     def rounds(self, warm: int = 1) -> Iterator[int]:
-        """The first `warm` rounds have negative numbers, and their figures are dropped."""
+        """Yields round numbers. The `warm` warm-up rounds are negative, and are not recorded."""
         for number in range(-warm, self.count):
             self.pass_turn()
             self.number = number
@@ -55,7 +59,7 @@ class Run:
         self.pass_turn()
 
     def in_turn(self, sides: Mapping[str, T]) -> list[tuple[str, T]]:
-        """Every other round has the opposite order."""
+        """Returns the compared systems, in reverse order on odd rounds to cancel order bias."""
         return list(sides.items())[:: -1 if self.number % 2 else 1]
 
     def scaled(self, full: float, least: int = 1) -> int:
@@ -70,7 +74,7 @@ class Run:
 
 
 def timed(call: Callable[..., object], *arguments: object) -> float:
-    """The seconds of a call, which must not return False."""
+    """Returns the duration of a call in seconds. Fails if the call returns False."""
     began = time.perf_counter()
     result = call(*arguments)
     seconds = time.perf_counter() - began
@@ -79,12 +83,12 @@ def timed(call: Callable[..., object], *arguments: object) -> float:
 
 
 def latency_us(call: Callable[[], object], count: int) -> Array:
-    """p50 and p99."""
+    """Returns the p50 and p99 latency of `count` calls."""
     return 1e6 * np.percentile([timed(call) for _ in range(count)], (50, 99))
 
 
 def resident_bytes(*kinds: str, pid: object = "self") -> int:
-    """`kinds` are lines of the process's status, such as RssAnon."""
+    """Sums the fields of /proc/PID/status that `kinds` names, such as RssAnon."""
     status = Path(f"/proc/{pid}/status").read_text()
     return sum(int(status.split(f"{kind}:")[1].split()[0]) << 10 for kind in kinds)
 
@@ -98,7 +102,7 @@ def spec_of(size: int, model: str = "bench") -> kvstore.BlockSpec:
 
 
 def connect(place: NodeAddress, spec: kvstore.BlockSpec, **options: Any) -> kvstore.Store:
-    """It returns when the nodes' memory is there."""
+    """Connects to a store, and waits until the nodes have populated their memory pools."""
     patient = {"timeout_s": 60, "match_timeout_s": 10}
     store = kvstore.connect(place.address, spec, token=place.token, **patient, **options)
     assert store.settle(120)
@@ -120,7 +124,7 @@ def repeating(work: Callable[[], object]) -> Iterator[None]:
         try:
             while not stop.is_set():
                 work()
-        except BaseException as error:  # It is raised again below.
+        except BaseException as error:  # The calling thread re-raises the error.
             failures.append(error)
 
     thread = threading.Thread(target=loop)
@@ -138,7 +142,9 @@ def repeating(work: Callable[[], object]) -> Iterator[None]:
 def talking(
     *command: object, log: TextIO | None = None
 ) -> Iterator[tuple[int, Callable[..., str]]]:
-    """Yields a program's pid, and a call that sends it words, if any, and returns its next line."""
+    """Starts a program, and yields its pid and a function `ask`. `ask` writes its arguments, if
+    any, to the program's stdin, and returns the next line of output.
+    """
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
     with subprocess.Popen(list(map(str, command)), text=True, **pipes) as child:
 
@@ -160,38 +166,38 @@ def talking(
 
 @dataclass
 class Batch:
-    """The arguments of one call in the forms that the sides take, made outside the clock."""
+    """Holds one call's arguments in each store's format, so that conversion is not timed."""
 
     keys: Any
-    blocks: Any  # one array, or a list of scattered rows
+    blocks: Any  # The blocks are either one array or a list of scattered rows.
     numbers: list[int]
     addresses: list[int]
     sizes: list[int]
 
 
 class Side:
-    """One of the things that are compared. A put or get returns whether all blocks moved."""
+    """A Side is one system in a comparison. `put` and `get` return whether all blocks moved."""
 
-    pid: int | None = None  # of its server, if that one's CPU time counts
+    pid: int | None = None  # If this is set, the CPU time of that server process is measured.
 
     def server_cpu_s(self) -> float:
         return process_cpu_s(self.pid) if self.pid else 0.0
 
     def prepare(self, batch: Batch) -> None:
-        """Runs before the put, outside the clock, when the blocks still have other bytes."""
+        """Runs untimed before each put. The blocks' contents change between this and the put."""
 
     def put(self, batch: Batch) -> bool:
-        raise NotImplementedError  # Each subclass has its own.
+        raise NotImplementedError  # Subclasses implement the put.
 
     def get(self, batch: Batch) -> bool:
-        raise NotImplementedError  # Each subclass has its own.
+        raise NotImplementedError  # Subclasses implement the get.
 
     def clear(self) -> None:
-        """Runs after each round, so that no side has to evict."""
+        """Empties the store after each round, so that it never has to evict."""
 
 
 class Ours(Side):
-    """With a second store for the gets, the reader does not know beforehand where a block is."""
+    """Benchmarks kvstore. Pass a second store for the gets to avoid cached block locations."""
 
     def __init__(self, *stores: kvstore.Store, pid: int | None = None) -> None:
         self.writer, self.reader, self.pid = stores[0], stores[-1], pid
@@ -244,7 +250,7 @@ class Memcpy(Side):
 
 @dataclass
 class Spent:
-    """Seconds of a side's puts and gets in one round: on the clock, and of processors."""
+    """Accumulates one round's wall-clock and CPU time, each as [put seconds, get seconds]."""
 
     wall: Array = field(default_factory=lambda: np.zeros(2))
     client: Array = field(default_factory=lambda: np.zeros(2))
@@ -252,17 +258,20 @@ class Spent:
 
 
 def aligned(shape: tuple[int, ...], dtype: str = "u1", in_page: int = 64) -> Array:
-    """Touched memory. PyTorch's large arrays begin at byte 64 of a page, and NumPy's at 16."""
+    """Returns a pre-faulted array that starts at offset `in_page` of a memory page. PyTorch's large
+    arrays start at offset 64, and NumPy's at 16.
+    """
     size = int(np.prod(shape)) * np.dtype(dtype).itemsize
     memory = np.ones(size + 8192, np.uint8)
     return memory[-memory.ctypes.data % 4096 + in_page :][:size].view(dtype).reshape(shape)
 
 
 class Blocks:
-    """A source and a target of `total` bytes, at least one batch, and the rounds that move them.
+    """Owns source and target buffers of `total` bytes (at least one batch), and times transfers.
 
-    A round moves them `passes` times under new keys. `scattered` blocks go in random order, as
-    lists of rows under binary keys. The others go in order, as arrays under names.
+    A round moves all blocks `passes` times under new keys. With `scattered`, blocks move in random
+    order as lists of rows with binary keys. Otherwise they move in order as arrays with string
+    keys.
     """
 
     def __init__(
@@ -273,7 +282,7 @@ class Blocks:
         count = max(1, total // size // batch) * batch
         words = self.random.integers(0, 1 << 64, (count, size // 8), np.uint64)
         self.source, self.target = words.view(np.uint8), aligned((count, size), in_page=16)
-        self.gb = passes * count * size / 1e9  # in a round
+        self.gb = passes * count * size / 1e9  # One round moves this many GB.
 
     def slices(self) -> Iterator[Array]:
         count, step = len(self.source), max(self.batch, SLICE_BYTES // self.source[0].nbytes)
@@ -287,9 +296,10 @@ class Blocks:
         cold: bool = False,
         beside: Callable[[Array], None] = lambda _: None,
     ) -> dict[str, Spent]:
-        """The sides take turns slice by slice, and `beside` is called with each slice's blocks.
+        """Times one round, in which the systems take turns on each slice of the blocks.
 
-        With `cold`, each side reads into pages that are new to the process.
+        `beside` is called with each slice's block numbers. With `cold`, every system reads into
+        newly allocated pages.
         """
         sides, spent = dict(sides), defaultdict(Spent)
         targets = {name: np.empty_like(self.source) if cold else self.target for name in sides}
@@ -304,7 +314,7 @@ class Blocks:
 
     def turn(self, side: Side, numbers: Array, target: Array, spent: Spent) -> None:
         turn, keys = next(self.turns), self.random.integers(0, 256, (len(numbers), 32), np.uint8)
-        keys[:, 28:] = 0  # These bytes name the shard.
+        keys[:, 28:] = 0  # The last four bytes of a key identify the shard.
 
         def batches(memory: Array) -> Iterator[Batch]:
             order = np.arange(len(numbers))
@@ -326,7 +336,8 @@ class Blocks:
         puts, gets = list(batches(self.source)), list(batches(target))
         for batch in puts:
             side.prepare(batch)
-        self.source[numbers, ..., 0] += 1  # So an earlier turn's bytes are wrong ones.
+        # Changing every block makes stale data from an earlier turn fail verification.
+        self.source[numbers, ..., 0] += 1
         for at, (call, calls) in enumerate(((side.put, puts), (side.get, gets))):
             before = clocks()
             assert all(map(call, calls)), f"{call} failed"

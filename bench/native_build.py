@@ -1,4 +1,4 @@
-"""Builds the native programs of bench/CMakeLists.txt. It imports nothing of the package."""
+"""Builds the native programs of bench/CMakeLists.txt, without importing kvstore."""
 
 from __future__ import annotations
 

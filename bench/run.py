@@ -1,8 +1,8 @@
 """Runs a benchmark: `python bench/run.py WORKLOAD [--against COMMIT] [--json] [--write]`.
 
-A workload is a function in `workloads/`, and its parameters are its arguments here. It runs in a
-process of its own. In a comparison there are two, each with its own package, and only one of them
-works at a time: they take turns round by round. A link to this file runs the workload of its name.
+A workload is a function in `workloads/`, whose parameters become command-line arguments. It runs in
+a separate process. With --against, one process per commit is started, and they take turns round by
+round. A symlink to this file runs the workload that has the symlink's name.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
-# The links in this folder must not hide vLLM or the tests' modules, so it comes last.
+# bench/ goes last on the path, so that symlinks such as vllm.py do not shadow real modules.
 sys.path.remove(str(ROOT / "bench"))
 sys.path += [str(ROOT / folder) for folder in ("tests/support", "tests/engines", "bench")]
 
@@ -106,9 +106,10 @@ def git(*words: str) -> bytes:
 
 
 def package_of(against: str) -> Path:
-    """The folder with that package. A commit is built once, and kept beside the tests' releases.
+    """Returns the folder that holds the kvstore package of `against`, a commit or a folder.
 
-    Those are compiled without optimisation, so they are never taken in its place.
+    A commit is built once, and cached next to the releases that the tests use. Those releases are
+    compiled without optimisation, so benchmarks never reuse them.
     """
     if Path(against, "kvstore").is_dir():
         return Path(against).resolve()
@@ -132,7 +133,7 @@ def package_of(against: str) -> Path:
 
 
 def work(pipe: Connection, name: str, words: list[str]) -> None:
-    """The workload's process. It sends None at the end of each turn, and then its figures."""
+    """Runs a workload in the worker process. Sends None after each turn, and the results last."""
     given = vars(parser_of(name).parse_args(words))
 
     def pass_turn() -> None:
@@ -152,7 +153,7 @@ def work(pipe: Connection, name: str, words: list[str]) -> None:
 
 
 def measure(name: str, words: list[str], packages: list[Path | None]) -> list[tables.Tables]:
-    """The figures of each package. None is the installed one."""
+    """Runs the workload on each package, and returns the results. None means the installed one."""
     with ExitStack() as stack:
         pipes, found = [], {}
         for package in packages:
@@ -168,9 +169,8 @@ def measure(name: str, words: list[str], packages: list[Path | None]) -> list[ta
             )
             theirs.close()
             stack.enter_context(worker)
-            pipes.append(
-                stack.enter_context(ours)
-            )  # A worker whose pipe closes cleans up and ends.
+            # A worker cleans up and exits when its pipe closes.
+            pipes.append(stack.enter_context(ours))
         turns = list(pipes)
         while turns := [pipe for pipe in reversed(turns) if pipe not in found]:
             for pipe in turns:
@@ -184,7 +184,8 @@ def measure(name: str, words: list[str], packages: list[Path | None]) -> list[ta
 
 
 def main(words: list[str]) -> None:
-    if words[1:] and f"{words[0]}_{words[1]}" in WORKLOADS:  # as in `pooling repair`
+    # `pooling repair` is accepted as another spelling of `pooling_repair`.
+    if words[1:] and f"{words[0]}_{words[1]}" in WORKLOADS:
         words = [f"{words[0]}_{words[1]}", *words[2:]]
     name, *words = words or [""]
     if name not in WORKLOADS:

@@ -1,4 +1,4 @@
-"""A workload's figures as Markdown, and their places in docs/benchmarks.md."""
+"""Formats benchmark results as Markdown tables, and writes them into docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-Cell = list[list[float]]  # for each round, the values that stand together, as in "put / get"
-Table = dict[str, dict[str, Cell]]  # by row and column
-Tables = dict[str, Table]  # by title
-MISSING = "not installed"  # the title of a table of absent peers
+Cell = list[list[float]]  # A cell holds one list of values per round, such as [put, get].
+Table = dict[str, dict[str, Cell]]  # A table is indexed by row name, then column name.
+Tables = dict[str, Table]  # Tables are keyed by title.
+MISSING = "not installed"  # The table with this title lists the stores that could not be measured.
 MARKED = re.compile(r"(<!-- workload (\w+): ([^\n]+) -->\n\n).*?(\n\n<!-- end -->)", re.DOTALL)
 
 
 def text(cell: Cell) -> str:
-    """The medians, with three digits that count."""
+    """Formats a cell's medians, with three significant digits for fractions below 100."""
     medians = np.median(cell, axis=0) if cell else ()
     whole = [each >= 100 or each == round(each) for each in medians]
     return " / ".join(
@@ -36,7 +36,7 @@ def markdown(title: str, table: Table) -> str:
 
 
 def compared(ours: Tables, other: Tables) -> Tables:
-    """The other commit's tables, and the ratios of the same rounds where both have a figure."""
+    """Returns the other commit's tables, plus per-round ratios for the cells that both have."""
     found: Tables = {}
     for title, table in other.items():
         found[f"{title}, the other commit"] = table
@@ -50,7 +50,7 @@ def compared(ours: Tables, other: Tables) -> Tables:
 
 
 def fresh(root: Path) -> str:
-    """The page, with each marked table that the results have. The others keep their figures."""
+    """Returns docs/benchmarks.md with every marked table updated that has saved results."""
 
     def table(marked: re.Match[str]) -> str:
         begin, workload, title, end = marked.groups()
@@ -62,7 +62,7 @@ def fresh(root: Path) -> str:
 
 
 def write(root: Path, workload: str, results: dict[str, Any]) -> None:
-    """Keeps the results, and updates the page. A table is never replaced by a smaller one."""
+    """Saves the results and updates docs/benchmarks.md. Refuses to make a table smaller."""
     page, file = root / "docs" / "benchmarks.md", root / "bench" / "results" / f"{workload}.json"
     if missing := results["tables"].get(MISSING):
         sys.exit(f"nothing is written: install {' and '.join(missing)} first")

@@ -1,7 +1,7 @@
-"""vLLM's tiered offloading on a machine without a GPU, for the benchmarks and the tests.
+"""Runs vLLM's tiered offloading without a GPU, for benchmarks and tests.
 
-vLLM refuses it there. Only the worker, which copies between pages and the shared region, needs a
-GPU; the scheduler's half, which drives the secondary tiers, is vLLM's own.
+vLLM normally refuses to do so. This module replaces only the worker, which copies between KV pages
+and the shared memory region. The scheduler side, which drives the secondary tiers, is unchanged.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 
 class RegionCopies(OffloadingWorker):
-    """Done when they are submitted."""
+    """Copies between KV pages and the shared region synchronously, when a job is submitted."""
 
     def __init__(self, kv_caches: Any, region: Any, blocks_per_chunk: int) -> None:
         self._region, self._blocks_per_chunk = region, blocks_per_chunk
@@ -46,12 +46,12 @@ class RegionCopies(OffloadingWorker):
         return self._finish(job_id)
 
     def _places(self, paged: Any, chunked: Any) -> list[tuple[int, int, int]]:
-        """Each page with its chunk and its place there."""
+        """Returns (page, chunk, index within the chunk) for each page."""
         slots = self._slots(paged.group_sizes, paged.block_indices, chunked)
         return [(page, *slot) for page, slot in zip(paged.block_ids.tolist(), slots, strict=True)]
 
     def _slots(self, counts: Any, firsts: Any, chunked: Any) -> list[tuple[int, int]]:
-        """The chunk and the place of each block. A group may begin within a chunk."""
+        """Returns (chunk, index within the chunk) per block. A KV group may start mid-chunk."""
         chunks, places, used = [], [], 0
         for count, first in zip(counts, firsts, strict=True):
             if count:
@@ -81,7 +81,7 @@ class RegionCopies(OffloadingWorker):
 
 
 class PointerCopies(RegionCopies):
-    """From vLLM 0.34 on a job has the pages' addresses: by group, then tensor, then block."""
+    """Handles jobs of vLLM 0.34 and later, which list page addresses by group, tensor and block."""
 
     def __init__(self, kv_caches: Any, region: Any, blocks_per_chunk: int) -> None:
         super().__init__(kv_caches, region, blocks_per_chunk)
@@ -98,7 +98,7 @@ class PointerCopies(RegionCopies):
         return self._finish(job_id)
 
     def _pieces(self, pointers: Any, chunked: Any) -> list[tuple[int, int, int]]:
-        """Each page's address with that of its place in a chunk, and its size."""
+        """Returns each page's address, the matching address in a chunk, and the page's size."""
         counts, slots = pointers.group_block_counts, []
         places = iter(self._slots(counts, pointers.block_indices, chunked))
         for count, refs in zip(counts, self._refs, strict=True):
@@ -124,7 +124,9 @@ class CpuTiering(TieringOffloadingSpec):
         return self._worker
 
     def get_manager(self) -> Any:
-        """All have mapped the region now. Without its name, a killed engine leaves no file."""
+        """Also unlinks the shared region, so that a killed engine leaks no file. All processes have
+        mapped the region by now.
+        """
         try:
             return super().get_manager()
         finally:

@@ -1,15 +1,15 @@
-// What the kernel's sockets give without a store: the base that the workload `wire` compares with.
+// Measures raw socket performance, as the baseline for the `wire` workload.
 //
-//   probe serve PATH BYTES        listens on 127.0.0.1 and on the unix socket PATH, prints the port
-//   probe drive PORT PATH BYTES   connects to both and does what standard input asks, a line each:
-//     stream acked|free BLOCK_BYTES BATCH COUNT, then COUNT numbers of blocks of the source and
-//         COUNT of the target             -> seconds
-//     trips tcp|unix REQUEST_BYTES REPLY_BYTES COUNT     -> nanoseconds of each, in one line
+//   probe serve PATH BYTES        listens on 127.0.0.1 and the unix socket PATH; prints the port
+//   probe drive PORT PATH BYTES   connects to both, and runs one command per line of stdin:
+//     stream acked|free BLOCK_BYTES BATCH COUNT, then COUNT source and COUNT target block numbers
+//         prints the seconds taken
+//     trips tcp|unix REQUEST_BYTES REPLY_BYTES COUNT
+//         prints the nanoseconds of each round trip, on one line
 //
-// A stream sends blocks of a source of BYTES into their places in a target of BYTES, a checksum for
-// each part on both sides while its bytes are in the cache, and compares them. "acked": a byte
-// comes back for each batch, as a call returns; "free": one at the end. Both processes have one
-// thread.
+// A stream copies blocks between two buffers of BYTES each. Both ends checksum each part while it
+// is in the CPU cache, and the checksums are compared. With "acked" the receiver acknowledges each
+// batch with one byte, and with "free" only the whole stream. Both processes are single-threaded.
 
 #include <arpa/inet.h>
 #include <netinet/in.h>
@@ -36,14 +36,17 @@
 namespace {
 
 constexpr size_t kPartBytes = 1 << 20;
-constexpr size_t kCallBytes = 1 << 20;  // at least so many for each system call, if there are
-constexpr size_t kIovMax = 1024;        // Linux's
+// Parts are batched until one system call moves at least this many bytes.
+constexpr size_t kCallBytes = 1 << 20;
+constexpr size_t kIovMax = 1024;  // This is Linux's IOV_MAX.
 
-struct Order {  // what the driver is about to do; as it is in memory, both run the same program
+// An Order announces the next measurement to the server. It is sent as raw memory, because both
+// ends run the same binary.
+struct Order {
   uint32_t kind;
   uint32_t batch;
   uint64_t count;
-  uint64_t block_bytes;  // of trips: of the request
+  uint64_t block_bytes;  // For round trips, this is the request size.
   uint64_t reply_bytes;
 };
 constexpr uint32_t kAcked = 1;
@@ -60,7 +63,7 @@ int check(int result, const char* what) {
   return result;
 }
 
-// Memory that is there, with words that differ from place to place.
+// Returns pre-faulted memory that is filled with varying words.
 uint8_t* allocate(size_t bytes) {
   void* memory = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
   if (memory == MAP_FAILED) fail("mmap");
@@ -94,7 +97,7 @@ void send_bytes(int fd, const void* data, size_t bytes) {
   send_all(fd, pieces);
 }
 
-// False if the other side closed before the first byte.
+// Returns false if the peer closed the connection before sending the first byte.
 bool receive(int fd, void* data, size_t bytes) {
   for (size_t done = 0; done < bytes;) {
     const ssize_t got = read(fd, static_cast<uint8_t*>(data) + done, bytes - done);
@@ -105,7 +108,7 @@ bool receive(int fd, void* data, size_t bytes) {
   return true;
 }
 
-// The parts of blocks [first, last) in order.
+// Returns the parts of blocks [first, last), in order.
 std::vector<iovec> parts_of(uint8_t* memory, size_t block_bytes, const uint32_t* first,
                             const uint32_t* last) {
   std::vector<iovec> parts;
@@ -232,7 +235,7 @@ void serve(const std::string& path, size_t bytes) {
     check(poll(ready, 2, -1), "poll");
     const int fd = ready[0].revents != 0 ? tcp : local;
     Order order{};
-    if (!receive(fd, &order, sizeof order)) return;  // the driver has gone
+    if (!receive(fd, &order, sizeof order)) return;  // The driving process has disconnected.
     if (order.kind == kTrips)
       answer_trips(fd, order);
     else

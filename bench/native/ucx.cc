@@ -1,10 +1,10 @@
-// Reads of another process's memory by UCX's own calls: the base of the workload `ucx`.
+// Reads another process's memory with raw UCX calls, as the baseline for the `ucx` workload.
 //
-//   ucx serve BYTES                      prints its address, its key, and where its memory begins
-//   ucx read ADDRESS KEY BEGIN BYTES     then, a line each: BLOCK_BYTES BATCH, and BATCH numbers of
-//                                        blocks                         -> seconds of that batch
+//   ucx serve BYTES                    prints its address, remote key and buffer address
+//   ucx read ADDRESS KEY BEGIN BYTES   takes lines of BLOCK_BYTES, BATCH and BATCH block numbers,
+//                                      and prints the seconds that each batch took
 //
-// What was read is checked twice: its CRC32C within the time, as a store does, and its words after.
+// The timed section includes a CRC32C, as in the store. The contents are verified afterwards.
 
 #include <poll.h>
 #include <ucp/api/ucp.h>
@@ -78,7 +78,8 @@ int serve(size_t bytes) {
   check(ucp_rkey_pack(side.context, side.handle, &key, &key_bytes), "key");
   std::cout << hex(address, address_bytes) << ' ' << hex(key, key_bytes) << ' '
             << reinterpret_cast<uintptr_t>(side.memory.data()) << std::endl;
-  for (pollfd input{0, POLLIN, 0}; poll(&input, 1, 0) == 0;) {  // until its input ends
+  // The server runs until stdin closes.
+  for (pollfd input{0, POLLIN, 0}; poll(&input, 1, 0) == 0;) {
     for (int i = 0; i < 1000; ++i) ucp_worker_progress(side.worker);
   }
   return 0;
@@ -127,7 +128,7 @@ int read(const std::string& address, const std::string& packed, uint64_t begin, 
     }
     std::cout << took.count() << std::endl;
   }
-  return sum == 1 ? 2 : 0;  // the sums are needed
+  return sum == 1 ? 2 : 0;  // Using the checksum keeps the compiler from optimising it away.
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-"""Calls through a master, its index, a node's restart, and a large cluster."""
+"""Benchmarks calls through a master, the master's index, node restarts and a large cluster."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from kvstore.replay.processes import running_cluster
 from workloads.embedded import prompts_in
 
 TIMEOUT_S = 1.0
-LATE_S = 0.25  # for the scheduler of a machine that runs all these processes
+LATE_S = 0.25  # A call may exceed its timeout by this much, because many processes share the CPUs.
 BLOCKS, CHAINS = 4, 1000
 PROCESSES = 4
 KILL_EVERY_S = 5
@@ -57,12 +57,13 @@ class Replicated(Ours):
 
 
 def cluster(run: Run, replicas: int = 1) -> None:
-    """Puts, gets and matches through a master with two nodes, or one for each of --replicas.
+    """Measures puts, gets and matches in a cluster of two nodes, or --replicas nodes if more.
 
     One client puts, and another gets and matches. It needs 1 GiB.
     """
     with running_cluster(run.folder, max(2, replicas), "--dram", "384MiB") as (place, _):
-        time.sleep(3)  # Until the master has settled, a match asks every node.
+        # Wait for the master's index to be complete; until then, a match asks every node.
+        time.sleep(3)
         for transport, way in TRANSPORTS.items():
             options = {"transport": transport, "replicas": replicas}
             for size, batch in (SMALL, MEDIUM, LARGE):
@@ -90,7 +91,7 @@ def cluster(run: Run, replicas: int = 1) -> None:
 
 
 def index(run: Run, keys: int = 10_000_000) -> None:
-    """The master's index by itself: memory a key, time to load, time of a locate and of a match."""
+    """Measures the master's index alone: memory per key, load time, locate and match latency."""
     nodes, stripes, batch = 16, 64, 4096
     batches, chooser = run.scaled(keys / batch, 2), np.random.default_rng(1)
     master = _core.Master(1)
@@ -122,9 +123,9 @@ def index(run: Run, keys: int = 10_000_000) -> None:
 
 
 def kept_pool(run: Run, gib: float = 8.0) -> None:
-    """How soon a restarted node serves its kept blocks of 4 KiB through the master.
+    """Measures how soon a node serves its 4 KiB blocks through the master after a warm restart.
 
-    A start lasts until a client has read the youngest blocks, and all are reported.
+    The restart is complete when a client has read the newest blocks and all blocks are reported.
     """
     chains, words = run.scaled(gib * 125), np.arange(2000 * 512, dtype=np.uint64)
     with Pool(run.folder) as pool:
@@ -155,7 +156,9 @@ def kept_pool(run: Run, gib: float = 8.0) -> None:
 
 
 def client(address: str, seed: int, ends_at: float) -> tuple[Counter[str], float]:
-    """Counts, and the longest call. Half of the clients keep two replicas."""
+    """Runs one client, and returns its counters and the duration of its slowest call. Clients with
+    an odd seed write two replicas.
+    """
     counts, longest, chooser = Counter[str](), 0.0, random.Random(seed)
     options = {"timeout_s": TIMEOUT_S, "transport": "tcp", "replicas": 1 + seed % 2, "wait": False}
     with kvstore.connect(address, SPEC, **options) as store:
@@ -184,7 +187,7 @@ def threads(address: str, seeds: range, ends_at: float) -> list[tuple[Counter[st
 
 
 def cost(pid: int) -> Array:
-    """Resident KiB, and open descriptors."""
+    """Returns a process's resident KiB and its number of open file descriptors."""
     descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
     return np.array([resident_bytes("VmRSS", pid=pid) / 1024, descriptors])
 
@@ -207,9 +210,9 @@ def costs(run: Run, pool: Pool, nodes: list[NodeProcess]) -> None:
 
 
 def scale(run: Run, nodes: int = 64, clients: int = 64, seconds: int = 120) -> None:
-    """A large cluster under kills, and what a node and a client cost.
+    """Runs a large cluster while killing processes, and measures the cost per node and client.
 
-    Clients are threads of four processes. It fails if a byte is wrong or a call is late.
+    Clients run as threads in four processes. The run fails if a byte is wrong or a call is late.
     """
     clients = run.scaled(clients)
     with Pool(run.folder) as pool:

@@ -1,4 +1,4 @@
-"""This store beside Redis and each release of Mooncake Store. stores.py says what they need."""
+"""Compares kvstore with Redis and each Mooncake Store release. See stores.py for prerequisites."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tables import MISSING
 from workloads.contender import Load
 from workloads.stores import MOONCAKE_MASTER
 
-SHARD_70B = (2560 * KIB, 12)  # A rank of a 70B model at TP 8 has such blocks, of 64 tokens.
+SHARD_70B = (2560 * KIB, 12)  # A 64-token block of a 70B model at TP 8 has this size per rank.
 SIZES = [Load(*shape) for shape in (SMALL, MEDIUM, LARGE, SHARD_70B)]
 LOADS = [*SIZES, Load(*SHARD_70B, clients=4), Load(*SHARD_70B, full=True)]
 SPEED, CPU = "GB/s, put / get", "CPU seconds for a GB, put / get"
@@ -39,10 +39,10 @@ main(*sys.argv[1:])
 
 
 def set_up_network() -> None:
-    """The workload has a network namespace of its own. Mooncake needs a NIC besides loopback.
+    """Configures the workload's network namespace. Mooncake needs a NIC besides loopback.
 
-    Some hosts default to BBR, which paces even loopback. Reno does not, like Linux's usual CUBIC,
-    and every namespace may choose it.
+    Some hosts default to BBR, which paces even loopback traffic. Reno is used instead: like CUBIC
+    it does not pace, and it is available in every namespace.
     """
     commands = "link set lo up\nlink add v0 up type veth peer name v1\nlink set v1 up\n"
     commands += "address add 10.77.0.1/24 dev v0\n"
@@ -51,7 +51,7 @@ def set_up_network() -> None:
 
 
 def mooncakes() -> Iterator[tuple[str, dict[str, str]]]:
-    """Yields the name and the environment of each release, with each number of threads."""
+    """Yields a label and environment variables for each Mooncake release and thread count."""
     engines = os.environ.get("KVSTORE_ENGINES")
     folders = sorted(Path(engines).resolve().glob("mooncake*")) if engines else []
     if not folders and MOONCAKE_MASTER.exists():
@@ -71,7 +71,7 @@ def mooncakes() -> Iterator[tuple[str, dict[str, str]]]:
 
 
 def contender(stack: ExitStack, run: Run, kind: str, **environment: str) -> Callable[[Load], Array]:
-    """Returns a call that runs a round, and gives its wall and CPU seconds for a GB."""
+    """Starts a store. The returned function runs a round, and gives wall and CPU seconds per GB."""
     folder = Path(tempfile.mkdtemp(dir=run.folder))
     command = [sys.executable, "-c", START, kind, folder, str(run.scale), Path(__file__).parents[1]]
     with (folder / "log").open("w") as log:
@@ -79,7 +79,7 @@ def contender(stack: ExitStack, run: Run, kind: str, **environment: str) -> Call
         child = subprocess.Popen(
             command, env=os.environ | environment, cwd=folder, text=True, **pipes
         )
-    stack.enter_context(child)  # At the end of its input it stops its servers.
+    stack.enter_context(child)  # The child stops its servers when its stdin closes.
 
     def one_round(load: Load) -> Array:
         print(json.dumps(load), file=child.stdin, flush=True)
@@ -94,11 +94,10 @@ def contender(stack: ExitStack, run: Run, kind: str, **environment: str) -> Call
 
 
 def compare(run: Run, plot: Path | None = None) -> None:
-    """kvstore, Redis and Mooncake Store: one client puts, and another gets. It needs 12 GiB.
+    """Compares kvstore, Redis and Mooncake Store with one writer and one reader. Needs 12 GiB.
 
-    Mooncake's releases come from the folder that KVSTORE_ENGINES names, as
-    examples/setup_engines_cpu.sh fills it, or else from this environment.
-    --plot draws the sides that use TCP into an SVG file.
+    Mooncake's releases come from the folder KVSTORE_ENGINES, which examples/setup_engines_cpu.sh
+    fills, or else from this Python environment. --plot draws the TCP results into an SVG file.
     """
     set_up_network()
     with ExitStack() as stack:
@@ -134,9 +133,9 @@ def compare(run: Run, plot: Path | None = None) -> None:
 
 
 def record(run: Run, load: Load, seconds: dict[str, Array], peers: list[str]) -> None:
-    """The axes of `seconds` are the round, the clock or the CPU, and the put or the get."""
+    """Records one load's results. Arrays in `seconds` have the axes (round, wall/CPU, put/get)."""
     rows = {OURS: seconds[OURS]}
-    if peers:  # For each figure, the release and setting with the best median count.
+    if peers:  # Each Mooncake figure comes from the release and setting with the best median.
         each = [seconds[name] for name in peers]
         rows[THEIRS] = np.choose(np.median(each, axis=1).argmin(axis=0), each)
         rows["**the ratio of those two**"] = rows[OURS] / rows[THEIRS]

@@ -1,7 +1,7 @@
-"""One store of the workload `compare` with its servers and clients, in a process of its own.
+"""Runs one store of the `compare` workload, with its servers and clients, in a separate process.
 
-Two releases of Mooncake cannot be imported into one process. This one reads a load from each line
-of its input, runs one round of it, and answers with the seconds for a GB.
+Two Mooncake releases cannot be imported into one process. This program reads one Load per line of
+stdin, runs one round of it, and prints the seconds per GB.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from workloads import stores
 
 class Load(NamedTuple):
     size: int
-    batch: int  # Each client moves so many blocks in a call.
+    batch: int  # Each client moves this many blocks per call.
     clients: int = 1
     full: bool = False
 
@@ -38,13 +38,13 @@ class Load(NamedTuple):
 
 def children() -> Iterator[int]:
     for status in Path("/proc").glob("[0-9]*/status"):
-        with suppress(FileNotFoundError, ProcessLookupError):  # That process has just ended.
+        with suppress(FileNotFoundError, ProcessLookupError):  # A process may exit during the scan.
             if f"PPid:\t{os.getpid()}\n" in status.read_text():
                 yield int(status.parent.name)
 
 
 class Clients(Side):
-    """Shares each batch among clients that call at once. A full store is never cleared."""
+    """Splits each batch among concurrent clients. With `load.full`, the store is never cleared."""
 
     def __init__(self, stack: ExitStack, sides: list[Side], load: Load) -> None:
         self.sides, self.load = sides, load
@@ -82,7 +82,9 @@ class Clients(Side):
 
 
 class RetryingApi(stores.Api):
-    """Mooncake refuses a put until its master has evicted, and a get that outlasts its lease."""
+    """Retries calls, because Mooncake fails puts until its master has evicted enough, and fails
+    gets that outlast their lease.
+    """
 
     retries = 0
 
@@ -110,7 +112,7 @@ def start_servers(
         port = stores.redis_server(stack, run.folder)
         return lambda *_: stores.Redis(port)
     if kind == "mooncake":
-        # With its default lease of seconds, nothing in so small a pool could be evicted.
+        # Mooncake's default lease lasts seconds, which would block all eviction in this small pool.
         where = stores.mooncake_servers(stack, run, pool, "--default_kv_lease_ttl=500")
         return lambda own, blocks: RetryingApi(
             *(stores.mooncake_client(own, where, each) for each in (blocks.source, blocks.target))

@@ -1,4 +1,6 @@
-"""Disaggregated beside colocated, on two real engines. Each run has a new conductor and prompts."""
+"""Compares disaggregated with colocated serving on two real vLLM engines. Each run uses a new
+conductor and new prompts.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,9 @@ import numpy as np
 from harness import Run
 from vllm_servers import complete, conducted, deployed
 
-TTFT_TIMES, TBT_TIMES = 5, 5  # the objectives, as multiples of the times on an idle engine
-Plan = list[tuple[float, int, int]]  # when a request comes, and the tokens of prompt and answer
+TTFT_TIMES, TBT_TIMES = 5, 5  # The latency SLOs are these multiples of an idle engine's latency.
+# Each request is (arrival time in seconds, prompt tokens, output tokens).
+Plan = list[tuple[float, int, int]]
 
 
 class Bench:
@@ -35,7 +38,7 @@ class Bench:
         run.record("seconds", "objectives", {"TTFT": self.ttft_s, "TBT": self.tbt_s})
 
     def ask(self, url: str, prompt: int, answer: int) -> dict[str, Any] | None:
-        """None if it is refused."""
+        """Sends a random prompt, and returns the response, or None if it is rejected with 429."""
         try:
             found = complete(url, self.random.integers(10, 2000, prompt).tolist(), answer)
         except HTTPError as error:
@@ -54,13 +57,15 @@ class Bench:
         return [each.result() for each in running]
 
     def meets(self, answer: dict[str, Any]) -> bool:
-        """A request's TBT is the mean of the slowest tenth of its gaps, as in the papers."""
+        """Returns whether a response meets both SLOs. As in the Mooncake papers, TBT is the mean of
+        the slowest 10% of the intervals between tokens.
+        """
         slowest = sorted(gaps(answer), reverse=True)
         tbt_s = statistics.mean(slowest[: -(-len(slowest) // 10)])
         return answer["seconds"][0] <= self.ttft_s and tbt_s <= self.tbt_s
 
     def tbt(self) -> None:
-        """Long prompts keep one core busy 60% of the time. About two chats decode at any time."""
+        """Measures TBT while long prompts load one core to 60% and about two chats decode."""
         span_s, chat_s = 12 * self.prefill_s / 0.6, 64 * self.step_s
         plan = [
             (float(due_s), self.long, 16) for due_s in np.linspace(0.5, span_s, 12, endpoint=False)
@@ -91,7 +96,8 @@ class Bench:
         for admission in ("none", "early", "predictive"):
             flags = [f"--admission={admission}", *(objectives if admission != "none" else ())]
             with conducted(self.folder, *self.layouts["disaggregated"], *flags) as (url, _):
-                for tokens in np.linspace(260, self.long, 5, dtype=int):  # it learns from these
+                # These requests calibrate the conductor's cost model.
+                for tokens in np.linspace(260, self.long, 5, dtype=int):
                     self.ask(url, tokens, 20)
                 taken = [each for each in self.play(url, plan) if each is not None]
             met = sum(map(self.meets, taken))
@@ -100,7 +106,9 @@ class Bench:
             self.run.record("admission", f"`{admission}`", figures)
 
     def learning(self) -> None:
-        """Prompts of 64 to 300 tokens arrive at random, and keep the prefill engine half busy."""
+        """Measures TTFT predictions while prompts of 64 to 300 tokens arrive at random, and keep
+        the prefill engine half busy.
+        """
         lengths = self.random.integers(64, 300, 140)
         due_s = np.cumsum(
             self.random.exponential(2 * self.prefill_s * 180 / self.long, len(lengths))
@@ -122,14 +130,14 @@ def gaps(answer: dict[str, Any]) -> list[float]:
 def disaggregated(
     run: Run, tokens: int = 520, only: tuple[str, ...] = ("tbt", "overload", "learning")
 ) -> None:
-    """Two vLLM engines of 79 M parameters, one on each of two cores; --tokens are a long prompt's.
+    """Runs two 79M-parameter vLLM engines, on one core each. --tokens is a long prompt's length.
 
-    KVSTORE_VLLM_PYTHON names the Python that has vLLM (docs/vllm.md). The parts:
+    KVSTORE_VLLM_PYTHON names the Python that has vLLM (docs/vllm.md). The experiments are:
 
-    tbt       Chats decode while long prompts arrive. The two layouts take turns.
-    overload  Prompts arrive twice as fast as the prefill engine computes them. Wasted are the
-              prompt tokens of requests that were taken and missed an objective.
-    learning  The conductor starts from the cost model of eight A800, and predicts each TTFT.
+    tbt       Chats decode while long prompts arrive, disaggregated and colocated in turn.
+    overload  Prompts arrive twice as fast as the prefill engine computes them. Prompt tokens count
+              as wasted if their request was admitted and then missed an SLO.
+    learning  The conductor starts from the cost model of eight A800 GPUs, and predicts each TTFT.
     """
     parts = [getattr(Bench, name) for name in only]
     cores = sorted(os.sched_getaffinity(0))[:2]

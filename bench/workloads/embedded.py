@@ -1,4 +1,4 @@
-"""The embedded store beside what the hardware allows, and loads behind saves."""
+"""Benchmarks the embedded store against hardware limits, and loads that queue behind saves."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from kvstore.replay.processes import running_node
 
 
 def opened(spec: kvstore.BlockSpec, dram: int, **options: Any) -> kvstore.Store:
-    """A store whose memory is there."""
+    """Opens an embedded store, and waits until its memory pool is populated."""
     store = kvstore.open(spec, dram=dram, timeout_s=60, **options)
     assert store.settle(120)
     return store
 
 
 def in_new_process(call: Callable[..., float], *arguments: object) -> float:
-    """No memory that was freed earlier hides what the call takes."""
+    """Runs `call` in a new process, so that reuse of freed memory cannot hide its allocations."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         return process.submit(call, *arguments).result()
 
@@ -61,7 +61,7 @@ def viewer(store: kvstore.Store) -> Callable[[], None]:
 
 
 def fill(store: kvstore.Store, count: int) -> Iterator[kvstore.Keys]:
-    """Puts that many blocks, and yields their keys by the 4,096."""
+    """Puts `count` blocks, and yields their keys in batches of 4,096."""
     payload = np.ones((4096, store.spec.block_bytes), np.uint8)
     for first in range(0, count, 4096):
         keys = store.keys(np.arange(first * 16, (first + 4096) * 16, dtype=np.uint32))
@@ -70,7 +70,7 @@ def fill(store: kvstore.Store, count: int) -> Iterator[kvstore.Keys]:
 
 
 def prompts_in(store: kvstore.Store, count: int) -> Iterator[kvstore.Keys]:
-    """Fills the store, and gives runs of 256 of its keys in random order, without end."""
+    """Fills the store, and returns an endless iterator over shuffled runs of 256 stored keys."""
     runs = [keys[at : at + 256] for keys in fill(store, count) for at in range(0, 4096, 256)]
     return itertools.cycle([runs[at] for at in np.random.default_rng(2).permutation(len(runs))])
 
@@ -78,9 +78,10 @@ def prompts_in(store: kvstore.Store, count: int) -> Iterator[kvstore.Keys]:
 def bookkeeping_bytes(count: int, size: int) -> float:
     with opened(spec_of(size), (count + 4096) * size + 8 * MIB) as store:
         filling = fill(store, count + 4096)
-        next(filling)  # What the first call allocates is no block's.
+        next(filling)  # The first put's one-time allocations are not a per-block cost.
         before = resident_bytes("RssAnon", "RssShmem")
-        blocks = sum(len(next(filling)) for _ in range(0, count, 4096))  # It keeps its payload.
+        # The generator is left unfinished, because freeing its payload would skew the measurement.
+        blocks = sum(len(next(filling)) for _ in range(0, count, 4096))
         return (resident_bytes("RssAnon", "RssShmem") - before) / blocks
 
 
@@ -99,9 +100,10 @@ def copies(run: Run, size: int, batch: int, threads: int, total: int) -> None:
 
 
 def limits(run: Run, gib: float = 1.0) -> None:
-    """The embedded store beside one thread's memcpy, and its small calls. It needs 6 times --gib.
+    """Compares the embedded store with single-threaded memcpy, and times small calls.
 
-    "Cold" is a new store, with targets whose pages are new to the process, also for memcpy.
+    "Cold" results use a new store and newly allocated target pages, for memcpy too. The run needs 6
+    times --gib of memory.
     """
     for threads, shape in itertools.product((0, 1), (LARGE, MEDIUM)):
         copies(run, *shape, threads, run.scaled(gib * GIB))
@@ -140,7 +142,7 @@ def limits(run: Run, gib: float = 1.0) -> None:
 
 
 def loads(run: Run) -> None:
-    """A background load of 64 MiB, alone and behind 1 GiB of queued saves. It needs 2 GiB."""
+    """Times a 64 MiB background load, alone and behind 1 GiB of queued saves. Needs 2 GiB."""
     blocks, spec = Blocks(MIB, run.scaled(64)), spec_of(MIB)
     wanted, *others = [[f"{call}.{i}" for i in range(blocks.batch)] for call in range(17)]
 

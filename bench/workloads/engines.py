@@ -1,4 +1,4 @@
-"""Real vLLM engines on the CPU. KVSTORE_VLLM_PYTHON names the Python that has it (docs/vllm.md)."""
+"""Benchmarks real vLLM engines on the CPU. Set KVSTORE_VLLM_PYTHON as docs/vllm.md describes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import kvstore
 from kvstore.integrations.connection import Warnings
 from kvstore.replay.bench import process_cpu_s
 
-PROMPT_TOKENS, REQUESTS = 1900, 4  # of vllm_events
+PROMPT_TOKENS, REQUESTS = 1900, 4  # These constants size the `vllm_events` workload.
 
 
 def sized(model: str, tokens: int, kv_bytes: int) -> dict[str, Any]:
@@ -29,14 +29,16 @@ def sized(model: str, tokens: int, kv_bytes: int) -> dict[str, Any]:
 def answers(
     run: Run, engines: dict[str, Engine], prompt: list[int], cached: int, tiers: bool = False
 ) -> Iterator[dict[str, Any]]:
-    """Each engine's answer in each round. Two come before: one saves, and one maps the memory."""
+    """Yields all engines' responses for each round. The first warm-up round saves the KV, and the
+    second maps the node's memory.
+    """
     tokens = set()
     for number in run.rounds(warm=2):
         found = {}
         for name, engine in run.in_turn(engines):
             if tiers:
                 assert engine.llm(call="reset_prefix_cache", reset_connector=True)
-            time.sleep(0.1)  # The threads of the engine before have gone to sleep.
+            time.sleep(0.1)  # Let the previous engine's threads go idle.
             more = {} if tiers else {"erase": False}
             found[name] = engine.generate([prompt], tokens=1, reset=name != "own cache", **more)
             engine.settle()
@@ -49,10 +51,10 @@ def answers(
 def vllm(
     run: Run, lengths: tuple[int, ...] = (1500, 8016), models: tuple[str, ...] = ("llama", "gemma3")
 ) -> None:
-    """Seconds to the first token where a prompt's KV is held, with 79 M parameters.
+    """Measures the TTFT of a cached prompt, for models of 79M parameters.
 
-    "Own cache" is a second vLLM without a store, and "CPU tier" is vLLM's own offloading. No length
-    should be of whole blocks, since vLLM's own cache would compute a whole block again.
+    "Own cache" is a second vLLM without a store, and "CPU tier" is vLLM's own offloading. Avoid
+    lengths that are a multiple of the block size, because vLLM would recompute the last block.
     """
     for model in models:
         with ExitStack() as stack:
@@ -85,7 +87,7 @@ def vllm(
 
 
 def vllm_misses(run: Run) -> None:
-    """The CPU time of an engine's step when nothing hits, with the connector and without it.
+    """Measures the CPU time per engine step when nothing hits, with and without the connector.
 
     The worker and the scheduler share a process, so both count. Eight new prompts run at once.
     """
@@ -106,7 +108,7 @@ def vllm_misses(run: Run) -> None:
 
 
 def vllm_opaque(run: Run, length: int = 8016) -> None:
-    """Seconds to the first token of a hit, by kvstore's rules and as opaque pages (vLLM 0.36)."""
+    """Compares a hit's TTFT under kvstore's caching rules and with opaque pages (vLLM 0.36)."""
     with ExitStack() as stack:
         node = stack.enter_context(NodeProcess(run.folder, dram=1024 * MIB))
         options = sized("llama", length, 512 * MIB)
@@ -122,7 +124,9 @@ def vllm_opaque(run: Run, length: int = 8016) -> None:
 
 
 def steps_ms(engine: Engine, asked: list[list[int]], cached: int, tokens: int) -> list[float]:
-    """The engine times each request's arrival first, and then both calls of each step."""
+    """Returns the scheduler's time per step. The engine's `steps_s` lists one timing per arriving
+    request, followed by two timings per step.
+    """
     answer = engine.generate(asked, tokens=tokens)
     engine.settle()
     assert answer["cached"] == [cached] * len(asked), answer["cached"]
@@ -131,17 +135,18 @@ def steps_ms(engine: Engine, asked: list[list[int]], cached: int, tokens: int) -
 
 
 def steps_by_work(engine: Engine, seed: int) -> dict[str, list[float]]:
-    time.sleep(0.2)  # The threads of the engine before have gone to sleep.
+    time.sleep(0.2)  # Let the previous engine's threads go idle.
     long, short = (prompts(*[length] * REQUESTS, seed=seed) for length in (PROMPT_TOKENS, 8))
     steps = {"prefill": steps_ms(engine, long, 0, 1), "decode": steps_ms(engine, short, 0, 64)}
-    engine.generate(short, tokens=1, reset=True, erase=False)  # All blocks are announced again.
+    # Resetting the cache makes the engine publish events for all blocks again.
+    engine.generate(short, tokens=1, reset=True, erase=False)
     engine.settle()
     steps["load"] = steps_ms(engine, long, PROMPT_TOKENS // 32 * 32, 1)
     return steps | {"all": [ms for each in steps.values() for ms in each]}
 
 
 def vllm_events(run: Run) -> None:
-    """What KV events add to a step of vLLM's scheduler: `schedule` and `update_from_output`.
+    """Measures the time that KV events add to vLLM's `schedule` and `update_from_output`.
 
     Three engines use the connector, each with a node that is full and evicts.
     """
@@ -157,7 +162,7 @@ def vllm_events(run: Run) -> None:
             if name == own:
                 options["prepare"] = "leave_out_store_events"
             engines[name] = stack.enter_context(Engine(run.folder, node.address, **options))
-        for number in run.rounds(warm=2):  # These two fill the nodes.
+        for number in run.rounds(warm=2):  # The two warm-up rounds fill the nodes.
             steps = {name: steps_by_work(each, number + 2) for name, each in run.in_turn(engines)}
             for work in steps[none]:
                 figures = {name: np.median(steps[name][work]) for name in engines}
@@ -182,7 +187,7 @@ def tier_loads(run: Run, address: str, transport: str, size: int) -> None:
         def through_the_tier() -> bool:
             chunks.load(1, Lookups(b""), names, order)
             while not (ended := chunks.poll()):
-                time.sleep(0.001)  # as vLLM's engine does between empty steps
+                time.sleep(0.001)  # vLLM's engine sleeps like this between empty steps.
             return bool(ended[0].ok)
 
         chunks.save(0, b"", [Chain(names, range(count))])
@@ -201,10 +206,10 @@ def tier_loads(run: Run, address: str, transport: str, size: int) -> None:
 
 
 def vllm_tier(run: Run, length: int = 4010, models: tuple[str, ...] = ("llama",)) -> None:
-    """The store as a secondary tier of vLLM's offloading.
+    """Benchmarks the store as a secondary tier of vLLM's offloading.
 
-    First the tier's load of scattered rows beside a plain `get`, which needs no vLLM. Then, for
-    each of --models, the time to the first token beside vLLM's `fs` tier on a disk and in memory.
+    The first part, which needs no vLLM, compares the tier's load of scattered rows with a plain
+    `get`. The second compares TTFT for each of --models with vLLM's `fs` tier, on disk and in RAM.
     """
     with NodeProcess(run.folder, dram=1024 * MIB) as node:
         for transport in TRANSPORTS:

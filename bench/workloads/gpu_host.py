@@ -1,4 +1,4 @@
-"""The host's share of a load and a save on a GPU, measured without one."""
+"""Measures the CPU-side cost of GPU loads and saves, using the fake CUDA driver."""
 
 from __future__ import annotations
 
@@ -46,10 +46,10 @@ def measure(run: Run, driver: Any, node: NodeProcess, ranks: int) -> None:
 
 
 def gpu_host(run: Run) -> None:
-    """Moves 8,000 tokens of an 80-layer model between a pinned pool and the tests' fake driver.
+    """Moves 8,000 tokens of an 80-layer model between a pinned pool and the tests' fake GPU.
 
-    Its copies are switched off. "Preparing" is all the time in which the GPU would have no work.
-    "Checking" is the rest, on one thread. It needs a compiler, the extra [test], and 9 GiB.
+    The fake skips the actual copies. "Preparing" is the time in which the GPU would be idle, and
+    "checking" is the rest, on one thread. The run needs a compiler, the extra [test], and 9 GiB.
     """
     with NodeProcess(run.folder, dram=run.scaled(3 * GIB, 256 * MIB)) as node:
         driver = gpu.stand_in(run.folder)

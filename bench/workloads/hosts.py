@@ -1,4 +1,4 @@
-"""What a host's full SSD tier costs its node: a restart, and the way from a disk to a reader."""
+"""Measures a node's restart time with a full SSD tier, and the CPU cost of reading from SSD."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from kvstore.replay.bench import process_cpu_s
 
 
 def ssd_restart(run: Run, blocks: int = 1_000_000, disks: int = 4) -> None:
-    """A node of a cluster restarts with so many tiny blocks of 160 checksums on its disks.
+    """Times the restart of a node whose SSDs hold --blocks tiny blocks of 160 checksums each.
 
-    A start lasts until the master's match finds the oldest chain. The heap is counted beyond an
-    empty node's, and the journals are in the page cache. It needs 5 KiB of disk a block.
+    The restart is complete when a match at the master finds the oldest chain. Heap use is relative
+    to an empty node, and the journals are in the page cache. Each block needs 5 KiB of disk.
     """
     chains = run.scaled(blocks // CHAIN_BLOCKS, 20)
     folders = [str(run.folder / f"ssd-{number}") for number in range(disks)]
@@ -29,7 +29,8 @@ def ssd_restart(run: Run, blocks: int = 1_000_000, disks: int = 4) -> None:
         stack.callback(master.kill)
         tiers = {"dram": 16 * MIB, "ssd": folders, "ssd_capacity": capacity}
         node = stack.enter_context(NodeProcess(run.folder, master=master.address, **tiers))
-        time.sleep(3)  # Until the master has settled, a match asks every node.
+        # Wait for the master's index to be complete; until then, a match asks every node.
+        time.sleep(3)
         empty = heap_bytes(node)
         store = stack.enter_context(kvstore.connect(master.address, tiny_spec(), timeout_s=60))
         fill(store, range(chains))
@@ -59,7 +60,7 @@ def ssd_restart(run: Run, blocks: int = 1_000_000, disks: int = 4) -> None:
 
 
 def ssd_reads(run: Run, gib: float = 1.0) -> None:
-    """The CPU time for a GB that a reader gets from a node's SSD, and from its DRAM.
+    """Measures the CPU time per GB read from a node's SSD, and from its DRAM.
 
     The blocks are those of Llama-70B at TP 8: 640 KiB with 160 checksums.
     """

@@ -1,4 +1,4 @@
-"""Links between two network namespaces, which `tc` limits. It needs `ip` and `tc`."""
+"""Benchmarks rate-limited links between two network namespaces. Needs `ip` and `tc`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ import kvstore
 from kvstore import _core
 
 MASTER = "10.9.0.1:7500"
-BLOCKS = 8  # of a request to the cluster with a slow node
+BLOCKS = 8  # Each request of the `slow_node` workload has this many blocks.
 
 
 def paths(run: Run, mbit: float = 400.0, routing: str = ROUTINGS[0]) -> None:
-    """Puts and gets over four links of --mbit each, which the CPUs must be able to fill.
+    """Measures puts and gets over four links of --mbit each. Pick a rate the CPUs can saturate.
 
     --routing is "by destination", "by source", "flat" or "flat, by source".
     """
@@ -50,16 +50,16 @@ def paths(run: Run, mbit: float = 400.0, routing: str = ROUTINGS[0]) -> None:
 
 
 def slow_node(run: Run) -> None:
-    """What one slow node of four costs a client with two replicas.
+    """Measures how one slow node out of four affects a client that uses two replicas.
 
-    A request puts a new chain of 512 KiB and reads an earlier one. In each round the nodes are
-    healthy first. Then the fourth one's link gets a hundredth of a put's speed, and the last 5 s
-    of 15 are measured.
+    A request puts a new 512 KiB chain and reads an earlier one. Each round starts with healthy
+    nodes. Then one node's link is throttled to 1% of the put throughput for 15 s, of which the last
+    5 s are measured.
     """
     chains = itertools.count()
 
     def requests(store: kvstore.Store, seconds: float) -> Array:
-        """The ms of each put and of each read."""
+        """Returns the latency of each put and each read, in milliseconds."""
         took, end = [], time.monotonic() + seconds * run.scale
         while not took or time.monotonic() < end:
             chain = next(chains)

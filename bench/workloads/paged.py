@@ -1,4 +1,4 @@
-"""An engine's own pages: their layouts beside memcpy, and transfers layer by layer."""
+"""Benchmarks paged KV caches: page layouts against memcpy, and layer-wise transfers."""
 
 from __future__ import annotations
 
@@ -25,12 +25,16 @@ def spec(dtype: str, heads: int, tokens: int = 16) -> kvstore.BlockSpec:
 
 
 def together(shape: tuple[int, ...], order: tuple[int, ...]) -> Callable[[int], Array]:
-    """A layer is one tensor; `order` brings page, K | V, head, token, element."""
+    """Returns an allocator for layers that keep K and V in one tensor. `order` permutes the axes to
+    (page, K/V, head, token, element).
+    """
     return lambda pages: aligned((pages, *shape), "f2").transpose(order)
 
 
 def transposed(heads: int, tokens: int, dtype: str) -> Callable[[int], tuple[Array, Array]]:
-    """vLLM on a CPU: K as head, element, token; V as head, token, element."""
+    """Returns an allocator for vLLM's CPU layout, which stores K as (head, element, token) and V as
+    (head, token, element).
+    """
 
     def layer(pages: int) -> tuple[Array, Array]:
         memory = aligned((pages, 2, heads, tokens * 128), dtype)
@@ -58,7 +62,7 @@ def bits(memory: list[Any]) -> Iterator[Array]:
 
 
 def memcpy_s(target: Array, source: Array, order: Array) -> float:
-    """Seconds of one thread for all pages."""
+    """Returns the seconds that one thread takes to copy all pages."""
     size = source.shape[1]
     places = [
         (target.ctypes.data + i * size, source.ctypes.data + int(j) * size)
@@ -71,7 +75,7 @@ def memcpy_s(target: Array, source: Array, order: Array) -> float:
 
 
 class Timed:
-    """The core's put and get, and how long they took."""
+    """Wraps the native store, and records the time spent in its put and get."""
 
     def __init__(self, native: Any) -> None:
         self._native = native
@@ -136,7 +140,7 @@ def paged(run: Run, transport: str = "shm") -> None:
 
 
 class Engine:
-    """Each way returns when its last byte has arrived and its last layer is computed."""
+    """Simulates a prefill. Saves and loads return once both transfer and computation are done."""
 
     def __init__(self, store: kvstore.Store, tokens: int) -> None:
         self.store, self.keys = store, store.keys(range(tokens))
@@ -172,7 +176,7 @@ class Engine:
         assert load.wait().ok
 
     def seconds(self, by_layer: bool) -> Array:
-        """Of a save and of a load."""
+        """Returns the duration of one save and of one load."""
         self.store.remove(self.keys)
         save = timed(self.save, by_layer)
         self.memory.fill(0)
@@ -182,10 +186,10 @@ class Engine:
 
 
 def layers(run: Run, tokens: int = 4096) -> None:
-    """What a save or a load over TCP adds to a prefill, whole and layer by layer.
+    """Measures the latency that a TCP save or load adds to a prefill, in bulk and layer-wise.
 
-    It is Figure 7 of the Mooncake report with real bytes, 128 KiB a token. An engine sleeps for
-    each of 32 layers, in all twice as long as a whole save takes.
+    This reproduces Figure 7 of the Mooncake report with real transfers of 128 KiB per token. The
+    simulated engine sleeps in each of 32 layers, in total twice as long as a bulk save takes.
     """
     tokens = run.scaled(tokens, 16)
     with (

@@ -1,6 +1,6 @@
-"""Is a cluster one pool? Hit ratio, rolling restarts, hot prefixes, and the speed of repair.
+"""Measures how well a cluster acts as one cache: hit ratio, restarts, hot prefixes and repair.
 
-Each node is told apart as a host by a boot id of its own, so these run in a mount namespace.
+These workloads run in a mount namespace, where a fake boot id makes each node a separate host.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.replay.workload import BLOCK_TOKENS, read_trace
 
 
 def new_pool(run: Run) -> Pool:
-    """This process becomes the host "client"."""
+    """Starts a new cluster. The first call gives this process the fake boot id "client"."""
     folder = Path(tempfile.mkdtemp(dir=run.folder))
     if not (boot_id := run.folder / "boot_id").exists():
         boot_id.write_text("client\n")
@@ -35,14 +35,17 @@ def new_pool(run: Run) -> Pool:
 def connect_from(
     pool: Pool, host: str, spec: kvstore.BlockSpec, **options: object
 ) -> kvstore.Store:
-    (pool.folder.parent / "boot_id").write_text(f"{host}\n")  # A client reads it when it connects.
+    # A client identifies its host by the boot id that it reads when it connects.
+    (pool.folder.parent / "boot_id").write_text(f"{host}\n")
     return pool.store(spec=spec, **{"transport": "auto", **options})
 
 
 def replay(
     run: Run, rows: list[Array], nodes: int, weights: list[int], placement: str
 ) -> tuple[float, float]:
-    """The block hit ratio with 20,000 blocks of 4 KiB in all, and the share of local new blocks."""
+    """Replays a trace on nodes that hold 20,000 blocks of 4 KiB in total. Returns the block hit
+    ratio, and the fraction of new blocks that were stored on the writer's host.
+    """
     spec = kvstore.BlockSpec("trace", block_tokens=BLOCK_TOKENS, block_bytes=4096)
     kept = 20_000 // nodes
     frames = _core.frames_for(kept + max(map(len, rows)), 4096)
@@ -52,7 +55,8 @@ def replay(
         at = [pool.node(host, 2 * frames, reserve_blocks=reserve).address for host in hosts]
         clients = [connect_from(pool, host, spec, placement=placement) for host in hosts]
         own = [pool.store(address) for address in at]
-        time.sleep(3)  # Until the master has settled, a match asks every node.
+        # Wait for the master's index to be complete; until then, a match asks every node.
+        time.sleep(3)
         drawn = np.random.default_rng(1).choice(
             nodes, len(rows), p=np.divide(weights, sum(weights))
         )
@@ -73,7 +77,7 @@ def replay(
 
 
 def pooling_trace(run: Run, trace: Path) -> None:
-    """A trace through 8 nodes that keep 20,000 blocks in all, beside one such node."""
+    """Compares a trace's hit ratio on 8 nodes and on one, with 20,000 blocks of total capacity."""
     rows = [np.array(row.hash_ids, np.uint64) for row in read_trace(trace)]
     del rows[run.scaled(len(rows)) :]
     one, _ = replay(run, rows, 1, [1], "age")
@@ -87,7 +91,7 @@ def pooling_trace(run: Run, trace: Path) -> None:
 
 
 def pooling_restarts(run: Run) -> None:
-    """The blocks that stay when all nodes are replaced in turn, or when most are killed."""
+    """Counts the blocks that survive when all nodes are replaced in turn, or most are killed."""
     for count, replicas in ((4, 1), (5, 2)):
         with new_pool(run) as pool:
             nodes = [pool.node(f"host{number}", 256) for number in range(count)]
@@ -122,7 +126,7 @@ def pooling_restarts(run: Run) -> None:
 
 
 def pooling_hot(run: Run) -> None:
-    """How 8 nodes share the reads of one prefix by 8 clients."""
+    """Measures how the reads of one hot prefix by 8 clients spread over 8 nodes."""
     for prefix in ("host", "elsewhere"):
         with new_pool(run) as pool:
             nodes = [pool.store(pool.node(f"host{number}", 64).address) for number in range(8)]
@@ -140,7 +144,7 @@ def pooling_hot(run: Run) -> None:
 
 
 def get_rate(store: kvstore.Store, chains: range, until_done: Callable[[int], bool]) -> float:
-    """GB/s inside gets of 16 MiB."""
+    """Returns the GB/s of 16 MiB gets, counting only the time inside the calls."""
     out, spent_s, done = np.zeros((256, BLOCK_BYTES), np.uint8), 0.0, 0
     while not done or not until_done(done):
         chain = chains[done % len(chains)]
@@ -183,14 +187,14 @@ def repair(run: Run, copy_rate: str) -> None:
 
 
 def pooling_repair(run: Run) -> None:
-    """The repair of 1 GiB without a bound and at the default rate, beside a client's gets."""
+    """Times the repair of 1 GiB during a client's gets, unthrottled and at the default rate."""
     for _ in run.rounds(warm=0):
         for _, copy_rate in run.in_turn({"no bound": "0", "default": "256MiB"}):
             repair(run, copy_rate)
 
 
 def pooling_million(run: Run) -> None:
-    """Look-ups before and while the master orders the repair of a million blocks."""
+    """Times lookups before and while the master schedules the repair of a million blocks."""
     spec, count = spec_of(64), 4096 * run.scaled(256)
     with new_pool(run) as pool:
         lost, _ = (pool.node(host, 256) for host in "ab")

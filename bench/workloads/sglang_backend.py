@@ -1,4 +1,4 @@
-"""SGLang's backend beside the store's native calls, on the same pages of a real host pool."""
+"""Compares the SGLang backend with native store calls, on the same pages of a real host pool."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LAYERS = 32
 
 
 def as_pages(pool: Any) -> Array:
-    """The pool's bytes with the page as the first axis, in the order of the backend's pieces."""
+    """Returns a page-major view of the pool, with each page's bytes in the backend's order."""
     import torch
 
     memory = pool.kv_buffer.view(torch.uint8).numpy()
@@ -35,7 +35,7 @@ def as_pages(pool: Any) -> Array:
 
 
 class Backend(Side):
-    """It saves the first `pages` of its pool, and loads into the next ones."""
+    """Saves the first `pages` pages of SGLang's host pool, and loads into the following pages."""
 
     def __init__(self, pools: Any, backend: Any, pages: int) -> None:
         self.pools, self.backend, self.info = pools, backend, pools.HiCacheStorageExtraInfo([])
@@ -55,7 +55,7 @@ class Backend(Side):
 
 
 def sglang_backend(run: Run) -> None:
-    """Batches of 128 pages of 2 MiB, as SGLang has them for Llama 3 8B. It needs 3 GiB.
+    """Moves batches of 128 pages of 2 MiB, as SGLang does for Llama 3 8B. Needs 3 GiB.
 
     With the FOLDER of examples/setup_engines_cpu.sh:
     PYTHONPATH=FOLDER/sglang FOLDER/vllm/bin/python bench/run.py sglang_backend

@@ -1,4 +1,4 @@
-"""The SSD tier beside what the disk gives."""
+"""Benchmarks the SSD tier against the raw speed of the disk."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def tiered(folder: Path, size: int, dram: int, capacity: int) -> kvstore.Store:
 
 
 def fio(name: Path, kind: str, block_bytes: int, depth: int, size: int, offset: int = 0) -> float:
-    """Bytes a second, each moved once: a virtual disk has a cache of its own."""
+    """Returns fio's bytes per second. Each byte moves only once, because virtual disks cache."""
     said = subprocess.run(
         [
             *("fio", "--name=beside", f"--filename={name}", f"--size={size}", "--direct=1"),
@@ -52,7 +52,7 @@ def fio(name: Path, kind: str, block_bytes: int, depth: int, size: int, offset: 
 
 
 def rows(numbers: Array, block_bytes: int) -> Array:
-    """Blocks that tell their number in every 8 bytes."""
+    """Returns blocks in which every 8-byte word depends on the block's number and the offset."""
     words = np.arange(block_bytes // 8, dtype=np.uint64)
     return (numbers[:, None].astype(np.uint64) * 0x9E3779B97F4A7C15 + words).view(np.uint8)
 
@@ -62,13 +62,15 @@ def names(numbers: Array) -> list[str]:
 
 
 def beside_fio(run: Run, folder: Path, size: int, batch: int) -> None:
-    share = 32 * MIB * run.scaled(16, 2)  # read in a round
-    new = 32 * MIB * run.scaled(24, 12)  # written in a round; it must exceed the DRAM
+    share = 32 * MIB * run.scaled(16, 2)  # Each round reads this many bytes.
+    # Each round writes this many bytes, which must exceed the DRAM size.
+    new = 32 * MIB * run.scaled(24, 12)
     count, spare, shape = run.count * share // size, 256 * MIB // size, shape_name(size, batch)
     with tiered(folder, size, 128 * MIB, run.count * (share + new) + 1280 * MIB) as store:
         fio(folder / "fio", "write", 4 * MIB, 8, run.count * share)
         put_blocks(store, np.arange(-spare, count + spare), size, batch)
-        get_blocks(store, np.arange(-spare, 0), size, batch)  # Nothing is left to write.
+        # Filling DRAM with blocks that are already on SSD keeps writes out of the timed reads.
+        get_blocks(store, np.arange(-spare, 0), size, batch)
         time.sleep(1)
         order = np.split(np.random.default_rng(1).permutation(count), run.count)
         speeds = []
@@ -79,14 +81,15 @@ def beside_fio(run: Run, folder: Path, size: int, batch: int) -> None:
         extremes = np.divide((min(speeds), max(speeds)), 1e9)
         record(run, f"fio's slowest / fastest read of {shape}, GB/s", extremes)
         for turn in run.rounds(warm=0):
-            disk = fio(folder / f"fio{turn}", "write", 4 * MIB, 8, new)  # new, as the tier's file
+            # fio writes a new file, because the SSD tier's file is new too.
+            disk = fio(folder / f"fio{turn}", "write", 4 * MIB, 8, new)
             numbers = count + spare + turn * (new // size) + np.arange(new // size)
             ratio = written_by_puts(store, numbers, size, batch) / disk
             record(run, f"demotion of {shape} ÷ fio's sequential write", ratio)
 
 
 def prompt(run: Run, folder: Path, transport: str) -> None:
-    """A prompt of 512 MiB has the blocks of a 70B model at TP 8, and comes from a node."""
+    """Times reading a 512 MiB prompt from a node's SSD, in blocks of a 70B model at TP 8."""
     size = 2560 << 10
     count = run.scaled(205, 8)
     total, dram = count * size, 5 * count * size
@@ -107,15 +110,15 @@ def prompt(run: Run, folder: Path, transport: str) -> None:
     with kvstore.connect(node.address, spec_of(size), transport=transport, timeout_s=60) as store:
         put_blocks(store, chains.ravel(), size, 8)
         fio(folder / "fio", "write", 4 * MIB, 8, run.count * total)
-        store.remove(names(chains[-5:].ravel()))  # No demotion shares the disk with the reads.
+        # Freeing the DRAM keeps demotions from competing with the reads for the disk.
+        store.remove(names(chains[-5:].ravel()))
         for turn in run.rounds(warm=0):
             cold, queued = chains[2 * turn : 2 * turn + 2]
             disk = fio(folder / "fio", "read", size, 16, total, turn * total)
             read_s = load(cold)
             record(run, f"a cold prompt ÷ fio's read, {transport}", total / read_s / disk)
-            if (
-                "wait" in inspect.signature(store.prefetch).parameters
-            ):  # Releases before 0.5 lack it.
+            # Before release 0.5, `prefetch` has no `wait` parameter.
+            if "wait" in inspect.signature(store.prefetch).parameters:
                 store.prefetch(names(queued), wait=False)
             time.sleep(read_s)
             waited = f"its load after a wait of that time ÷ a load from DRAM, {transport}"
@@ -124,14 +127,14 @@ def prompt(run: Run, folder: Path, transport: str) -> None:
 
 
 def beside_mooncake(run: Run, folder: Path, block_bytes: int, batch: int) -> None:
-    """Both have blocks that memory has no room for. Of Mooncake's, only the right ones count."""
+    """Compares cold SSD reads with Mooncake's. Only the blocks that it returns correctly count."""
     source, target = (np.zeros((batch, block_bytes), np.uint8) for _ in range(2))
     count, shape = 768 * MIB // block_bytes // batch * batch, shape_name(block_bytes, batch)
     os.environ |= {
         "MOONCAKE_OFFLOAD_STORAGE_BACKEND_DESCRIPTOR": "bucket_storage_backend",
         "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": "1",
         "MOONCAKE_OFFLOAD_USE_URING": "1",
-        # It writes only full buckets, and its default one is as large as this pool.
+        # Mooncake writes only full buckets, and its default bucket is as large as this pool.
         "MOONCAKE_OFFLOAD_BUCKET_SIZE_LIMIT_BYTES": str(16 * MIB),
         "GLOG_minloglevel": "3",
         "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES": str(256 * MIB),
@@ -147,7 +150,7 @@ def beside_mooncake(run: Run, folder: Path, block_bytes: int, batch: int) -> Non
         sizes = [block_bytes] * batch
 
         def read(numbers: Array) -> tuple[float, int]:
-            """Bytes a second inside the calls, and how many blocks it had."""
+            """Returns Mooncake's read rate in bytes per second, and the number of blocks found."""
             spent, had = 0.0, 0
             for some in numbers.reshape(-1, batch):
                 began = time.perf_counter()
@@ -161,27 +164,27 @@ def beside_mooncake(run: Run, folder: Path, block_bytes: int, batch: int) -> Non
             source[:] = rows(some, block_bytes)
             assert ours.put(names(some), source).ok
             while any(theirs.batch_put_from(names(some), places[0], sizes)):
-                time.sleep(0.1)  # no room: until its next heartbeat
+                time.sleep(0.1)  # Mooncake stays full until its next heartbeat.
             if some[0] * block_bytes % (pool // 4) == 0:
-                time.sleep(1.1)  # it offloads once a second
+                time.sleep(1.1)  # Mooncake offloads once per second.
         time.sleep(3)
-        old = numbers[: count // 2 // batch * batch]  # memory has the newest
+        old = numbers[: count // 2 // batch * batch]  # The newest blocks are still in DRAM.
         turns, had = np.array_split(old.reshape(-1, batch), run.count), 0
         for turn in run.rounds(warm=0):
             speed, held = read(turns[turn].ravel())
             had += held
-            if held:  # It drops what it evicts before its offload has come to it.
+            if held:  # Mooncake loses the blocks that it evicts before offloading them.
                 ratio = get_blocks(ours, turns[turn].ravel(), block_bytes, batch) / speed
                 record(run, f"cold gets of {shape} ÷ Mooncake's", ratio)
     record(run, f"the share of those that Mooncake gave right, {shape}", had / len(old))
 
 
 def written_by_puts(store: kvstore.Store, numbers: Array, block_bytes: int, batch: int) -> float:
-    """Bytes a second that puts of new blocks make eviction write; making them does not count."""
+    """Returns the SSD's write rate in bytes per second during puts of pre-generated blocks."""
     parts = np.array_split(numbers, len(numbers) // batch)
     made = [(names(some), rows(some, block_bytes)) for some in parts]
     for i, (keys, blocks) in enumerate(made):
-        if i == len(made) // 2:  # what is in memory on its way has its steady size now
+        if i == len(made) // 2:  # By halfway, the backlog of SSD writes has reached a steady state.
             before = store.usage().ssd_written_bytes
             began = time.perf_counter()
         assert store.put(keys, blocks).ok
@@ -195,7 +198,7 @@ def put_blocks(store: kvstore.Store, numbers: Array, block_bytes: int, batch: in
 
 
 def get_blocks(store: kvstore.Store, numbers: Array, block_bytes: int, batch: int) -> float:
-    """Bytes a second, inside the calls."""
+    """Reads the blocks, and returns bytes per second, counting only the time inside the gets."""
     spent, moved = 0.0, 0
     out = np.zeros((batch, block_bytes), np.uint8)
     for first in range(0, len(numbers) - batch + 1, batch):
@@ -227,7 +230,7 @@ def memory_beside_disk(run: Run, folder: Path) -> None:
 
 
 def wear(run: Run, folder: Path) -> None:
-    """The tier has room for a third of a synthetic trace's blocks."""
+    """Measures write amplification with an SSD tier that fits a third of a synthetic trace."""
     trace = make_trace(1, run.scaled(6000, 400))
     summary = summarize(trace)
     third = summary.distinct_blocks // 3
@@ -266,14 +269,14 @@ def start(run: Run, folder: Path) -> None:
 
 
 def ssd(run: Run, folder: Path, only: str = "") -> None:
-    """The tier in a folder on the disk to measure. --only is a pattern for these parts' names.
+    """Benchmarks the SSD tier in `folder`. --only is a pattern that selects among these parts:
 
-    fio       Cold gets and demotions beside fio (io_uring, direct, the same sizes and depth).
-    prompt    A cold prompt from a node beside fio, and one that was prefetched while it waited.
-    Mooncake  Cold gets beside Mooncake Store's SSD offload, where that is installed.
-    memory    Gets from DRAM while the disk works, beside the same gets alone.
-    wear      The bytes that are written for each that was admitted.
-    start     How soon 100,000 blocks are served after a start.
+    fio       Compares cold gets and demotions with fio (io_uring, direct, same sizes and depth).
+    prompt    Compares reading a cold prompt from a node with fio, and times a prefetched prompt.
+    Mooncake  Compares cold gets with Mooncake Store's SSD offload, if that is installed.
+    memory    Compares gets from DRAM with a busy disk and with an idle disk.
+    wear      Measures the bytes written per byte admitted.
+    start     Measures how soon 100,000 blocks are served after a start.
     """
     parts: list[Any] = [("fio", beside_fio, shape) for shape in (LARGE, MEDIUM)]
     parts += [("prompt", prompt, (transport,)) for transport in ("shm", "tcp")]

@@ -1,7 +1,8 @@
-"""Redis and Mooncake Store as sides of a comparison, and our module for Mooncake's API.
+"""Adapts Redis, Mooncake Store and kvstore's Mooncake-compatible module to the benchmark harness.
 
-A peer that is not installed is named and left out: redis-server with the packages redis and
-hiredis, or mooncake-transfer-engine-non-cuda, which needs libibverbs1, librdmacm1 and libnuma1.
+A store that is not installed is reported and skipped. Redis needs redis-server and the packages
+redis and hiredis. Mooncake needs mooncake-transfer-engine-non-cuda, libibverbs1, librdmacm1 and
+libnuma1.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from tables import MISSING
 
 from kvstore.replay.processes import NodeAddress, running_cluster
 
-PASSES = 8  # batches of a side in a round
+PASSES = 8  # Each store moves this many batches per round.
 THEIRS = "Mooncake Store, TCP"
 _WHEEL = find_spec("mooncake")
 MOONCAKE_MASTER = Path(_WHEEL.origin if _WHEEL else sys.executable).with_name("mooncake_master")
@@ -61,7 +62,8 @@ class Redis(Side):
         import redis.backoff
         import redis.retry
 
-        retry = redis.retry.Retry(redis.backoff.ConstantBackoff(0.1), 50)  # while it starts
+        # The retries cover the time that the Redis server takes to start.
+        retry = redis.retry.Retry(redis.backoff.ConstantBackoff(0.1), 50)
         self.writer, self.reader = (redis.Redis(port=port, retry=retry) for _ in range(2))
         assert self.writer.ping()
 
@@ -78,7 +80,7 @@ class Redis(Side):
 
 
 class Api(Side):
-    """Calls of Mooncake's API, on its own clients or on ours."""
+    """Drives Mooncake's API, on either Mooncake's clients or kvstore's compatible ones."""
 
     def __init__(self, *stores: Any, config: tuple[object, ...] = ()) -> None:
         self.writer, self.reader, self.config = stores[0], stores[-1], config
@@ -144,9 +146,10 @@ def redis_server(stack: ExitStack, folder: Path) -> int:
 
 
 def mooncake_master(stack: ExitStack, folder: Path, *flags: str) -> tuple[str, str]:
-    """Returns where its metadata and the master itself are."""
+    """Starts Mooncake's master, and returns its metadata address and its RPC address."""
     os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
-    os.environ.setdefault("MC_TCP_ENABLE_CONNECTION_POOL", "1")  # Else each transfer connects.
+    # Without the connection pool, Mooncake opens a new connection for every transfer.
+    os.environ.setdefault("MC_TCP_ENABLE_CONNECTION_POOL", "1")
     ports = [free_port() for _ in range(3)]
     told = (f"--port={ports[0]}", "--enable_http_metadata_server=true")
     told += (f"--http_metadata_server_port={ports[1]}", f"--metrics_port={ports[2]}")
@@ -174,21 +177,22 @@ def mooncake_client(
 
 
 def mooncake_servers(stack: ExitStack, run: Run, pool: int, *flags: str) -> tuple[str, str]:
-    """Starts a master and a pool, which is touched once, as a node's is at its start."""
+    """Starts Mooncake's master and storage server, and pre-faults the pool as kvstore does."""
     where = mooncake_master(stack, run.folder, *flags)
     server = (sys.executable, "-c", MOONCAKE_SERVER, f"127.0.0.1:{free_port()}", *where)
     log = stack.enter_context((run.folder / "peers.log").open("a"))
     _, ask = stack.enter_context(talking(*server, pool, log=log))
     while "ready" not in ask():
         pass
-    filler = Blocks(*LARGE, passes=int(0.85 * pool) // (32 * MIB))  # More would evict.
+    # Filling more than 85% of the pool would trigger eviction.
+    filler = Blocks(*LARGE, passes=int(0.85 * pool) // (32 * MIB))
     with ExitStack() as own:
         filler.round([("", Api(mooncake_client(own, where, filler.source, filler.target)))])
     return where
 
 
 def mooncake(stack: ExitStack, run: Run, blocks: Blocks) -> dict[str, Api]:
-    """Its side, if it is installed."""
+    """Starts Mooncake Store and returns its clients by label, or {} if it is not installed."""
     if not MOONCAKE_MASTER.exists():
         run.record(MISSING, THEIRS, {})
         return {}
@@ -217,7 +221,7 @@ def pool_bytes(run: Run) -> int:
 
 
 def mooncake_api(run: Run) -> None:
-    """One script on Mooncake Store and on our module, beside native calls. It needs 6 GiB."""
+    """Compares Mooncake Store, kvstore's compatible module and native calls. Needs 6 GiB."""
     for size, batch in (MEDIUM, LARGE):
         blocks, shape = Blocks(size, batch, passes=run.scaled(PASSES)), shape_name(size, batch)
         with ExitStack() as stack:
@@ -245,21 +249,20 @@ def mooncake_api(run: Run) -> None:
 
 
 def mooncake_upserts(run: Run, replicas: int = 1, hard_pin: bool = False) -> None:
-    """Upserts beside puts in our module, through a master with two nodes. It needs 1 GiB."""
+    """Compares upserts with puts in the Mooncake-compatible module, on two nodes. Needs 1 GiB."""
     from kvstore.integrations.mooncake import ReplicateConfig
 
     config = (ReplicateConfig(replica_num=replicas, with_hard_pin=hard_pin),)
     with running_cluster(run.folder, 2, "--dram", "256MiB") as (place, _), ExitStack() as stack:
-        time.sleep(3)  # The master settles.
+        time.sleep(3)  # Wait for the master's index to be complete.
         for transport, way in TRANSPORTS.items():
             store = module(stack, run, place, transport)
             kinds = {"put": Api, "new": Upsert, "existing": Replace}
             sides = {name: kind(store, config=config) for name, kind in kinds.items()}
             for size, batch in ((64 * KIB, 1), MEDIUM, LARGE):
                 blocks, shape = Blocks(size, batch), shape_name(size, batch)
-                for (
-                    _
-                ) in run.rounds():  # Single calls scatter, so a round has the median of several.
+                for _ in run.rounds():
+                    # Single calls are noisy, so each round records the median of several.
                     calls = [blocks.round(run.in_turn(sides)) for _ in range(run.scaled(PASSES))]
                     took = np.median([[each[name].wall[0] for name in sides] for each in calls], 0)
                     title = "times a put's speed, new keys / existing keys"

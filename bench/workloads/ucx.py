@@ -1,6 +1,6 @@
-"""Blocks read from another process over UCX: the store, NIXL, UCXX, and UCX's own calls.
+"""Compares reads from another process over UCX by kvstore, NIXL, UCXX and raw UCX calls.
 
-A side's `read` returns the seconds until the blocks are here, and compares them after that.
+Each class's `read` returns the transfer time in seconds, and verifies the blocks untimed.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Ours:
 
 
 class Raw:
-    """native/ucx.cc"""
+    """Reads with raw UCX calls, by running the program in bench/native/ucx.cc."""
 
     def __init__(self, stack: ExitStack, program: str, block_bytes: int) -> None:
         _, said = stack.enter_context(talking(program, "serve", TOTAL))
@@ -65,12 +65,12 @@ class Raw:
 
 
 def start(stack: ExitStack, task: Any, *given: Any) -> Connection:
-    """Runs `task(pipe, *given)` in another process; the pipe's other end."""
+    """Runs `task(pipe, *given)` in another process, and returns the parent's end of the pipe."""
     spawning = multiprocessing.get_context("spawn")
     here, there = spawning.Pipe()
     child = spawning.Process(target=task, args=(there, *given), daemon=True)
     child.start()
-    there.close()  # if it ends, so does the wait for it
+    there.close()  # Closing this copy lets the parent see EOF if the child exits.
     stack.callback(child.kill)
     return here
 
@@ -131,7 +131,7 @@ async def serve_ucxx(pipe: Connection, block_bytes: int, batch: int) -> None:
 
     listener = ucxx.create_listener(answer)
     pipe.send(listener.port)
-    await asyncio.Event().wait()  # it is killed
+    await asyncio.Event().wait()  # Serve until the parent kills this process.
 
 
 async def read_ucxx(pipe: Connection, port: int, block_bytes: int, batch: int) -> None:
@@ -155,7 +155,7 @@ def run_ucxx(pipe: Connection, task: Any, *given: int) -> None:
 
 
 class Ucxx:
-    """In processes of its own: it brings another UCX."""
+    """Reads with UCXX, which runs in separate processes because it loads its own copy of UCX."""
 
     def __init__(self, stack: ExitStack, block_bytes: int, batch: int) -> None:
         port = start(stack, run_ucxx, serve_ucxx, block_bytes, batch).recv()

@@ -1,4 +1,4 @@
-"""A node in another process, beside memcpy and bare sockets (native/probe.cc)."""
+"""Benchmarks a node in another process against memcpy and raw sockets (native/probe.cc)."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ import kvstore
 from kvstore.replay.processes import NodeAddress, running_node
 from workloads.embedded import prompts_in, viewer
 
-MATCH_BYTES, VIEW_BYTES = (256 * 32 + 70, 56), (300, 300)  # of a request and its reply, about
+# Each pair is the approximate size of a request and of its reply.
+MATCH_BYTES, VIEW_BYTES = (256 * 32 + 70, 56), (300, 300)
 BASES = {"shm": "shared memory, times memcpy", "tcp": "TCP, times the bare stream"}
-TARGETS = {  # the least ratios of put and get
+TARGETS = {  # Each pair is the minimum put and get throughput, as a fraction of the baseline.
     LARGE: {"shm": (0.75, 0.85), "tcp": (0.75, 0.75)},
     MEDIUM: {"shm": (0.7, 0.7), "tcp": (0.5, 0.5)},
     SMALL: {"tcp": (0.4, 0.4)},
@@ -63,7 +64,7 @@ def node_for(run: Run, payload_bytes: int) -> Iterator[Node]:
 
 
 class Probe:
-    """Bare sockets between two processes."""
+    """Measures raw sockets between two processes, by running bench/native/probe.cc."""
 
     def __init__(self, stack: ExitStack, run: Run, total: int) -> None:
         program, path = compiled(run.folder, "probe"), run.folder / "probe.sock"
@@ -72,14 +73,14 @@ class Probe:
         assert self.ask() == "ready"
 
     def stream(self, blocks: Blocks, seconds: dict[str, float], numbers: Array) -> None:
-        """Adds the seconds of sending these blocks, for each kind of stream."""
+        """Sends the blocks once per kind of stream, and adds each duration to `seconds`."""
         words = (blocks.source.shape[1], blocks.batch, len(numbers))
         for kind in seconds:
             places = blocks.random.permutation(numbers)
             seconds[kind] += float(self.ask("stream", kind, *words, *numbers, *places))
 
     def trips_us(self, socket: str, sizes: tuple[int, int], count: int) -> Array:
-        """p50 and p99."""
+        """Returns the p50 and p99 round-trip latency."""
         nanoseconds = np.array(self.ask("trips", socket, *sizes, count).split(), float)
         return np.percentile(nanoseconds / 1e3, (50, 99))
 
@@ -108,7 +109,7 @@ def transfers(run: Run, probe: Probe, blocks: Blocks, transport: str) -> None:
 
 
 def first_passes(run: Run, blocks: Blocks, transport: str) -> None:
-    """A new node, a new writer and a new reader, whose own memory was touched before."""
+    """Times the first transfers of a new node, writer and reader, using pre-faulted buffers."""
     for _ in run.rounds(warm=0):
         with (
             node_for(run, blocks.source.nbytes) as node,
@@ -123,14 +124,16 @@ def first_passes(run: Run, blocks: Blocks, transport: str) -> None:
 def pin(cores: set[int], *pids: int) -> None:
     for pid in pids:
         for task in os.listdir(f"/proc/{pid}/task"):
-            with suppress(ProcessLookupError):  # It has ended meanwhile.
+            with suppress(ProcessLookupError):  # The thread may have exited since it was listed.
                 os.sched_setaffinity(int(task), cores)
 
 
 def trips(
     run: Run, probe: Probe, node: Node, transport: str, what: str, call: Callable[[], object]
 ) -> None:
-    """A bare round trip takes ten times as long on two cores as on one, so all are pinned."""
+    """Compares a call's latency with a raw round trip. All processes are pinned to cores, because a
+    round trip across two cores takes ten times as long as on one.
+    """
     sizes, target = (VIEW_BYTES, 3.0) if "view" in what else (MATCH_BYTES, 2.5)
     everywhere, way = os.sched_getaffinity(0), TRANSPORTS[transport]
     first, *others = sorted(everywhere)
@@ -153,9 +156,10 @@ def trips(
 
 
 def wire(run: Run, gib: float = 1.0, keys: int = 1_000_000) -> None:
-    """A node beside one thread's memcpy and bare sockets. It needs a compiler, and 7 times --gib.
+    """Compares a node with single-threaded memcpy and with raw sockets.
 
-    Missing a target is a figure like any other, and no failure.
+    The run needs a compiler, and 7 times --gib of memory. A missed performance target is reported,
+    but does not fail the run.
     """
     total, keys = run.scaled(gib * GIB, 32 * MIB), run.scaled(keys)
     with ExitStack() as stack:
@@ -180,10 +184,10 @@ def wire(run: Run, gib: float = 1.0, keys: int = 1_000_000) -> None:
 
 
 def release(run: Run) -> None:
-    """One TCP path with one copy thread, for --against, whose flag may be left out here.
+    """Compares two commits on one TCP path with one copy thread. The word --against is optional.
 
-    A node sends without a copy to targets that are aligned as by PyTorch. The last table has shared
-    memory beside memcpy. It needs 2 GiB for each commit.
+    A node sends zero-copy to targets that have PyTorch's alignment. The last table compares shared
+    memory with memcpy. The run needs 2 GiB per commit.
     """
     total = run.scaled(512 * MIB, 32 * MIB)
     with node_for(run, total) as node:
@@ -211,14 +215,15 @@ def release(run: Run) -> None:
 
 
 def restart(run: Run) -> None:
-    """A client's first match after a node whose 2 GiB it has mapped was killed and restarted."""
+    """Times a client's first match after its node, with 2 GiB mapped, is killed and restarted."""
     with (
         NodeProcess(run.folder, dram=run.scaled(2 * GIB, 8 * MIB)) as node,
         kvstore.connect(node.address, spec_of(64), transport="shm", timeout_s=30) as store,
     ):
         answers: list[bool] = []
         for _ in run.rounds(warm=0):
-            until(lambda: bool(store.match_prefix(["a"]).by_node))  # It pauses after a refusal.
+            # The client backs off after a refused connection, so wait until it has reconnected.
+            until(lambda: bool(store.match_prefix(["a"]).by_node))
             assert store.settle(60)
             time.sleep(1)  # The client maps the pages in the background.
             node.restart()
