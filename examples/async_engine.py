@@ -1,4 +1,4 @@
-"""Transfers beside an engine's steps: submit, go on, drain when the event descriptor is readable.
+"""Overlaps transfers with engine steps, and collects them when the store's event fd is readable.
 
 python examples/async_engine.py
 """
@@ -15,15 +15,16 @@ BLOCKS = 10
 
 
 def run_steps(store, selector, pending):
-    """The engine's steps until the transfers in `pending` (by id) have ended, and their number."""
+    """Runs engine steps until all transfers in `pending` finish, and returns the step count."""
     steps = 0
     while pending:
-        steps += 1  # a step of the model would run here
+        steps += 1  # A real engine would run the model here.
         if selector.select(timeout=0.01):
             for transfer in store.drain():
-                result = transfer.wait()  # it is done: this only hands out the result, or raises
+                # A drained transfer is finished, so `wait` returns or raises without blocking.
+                result = transfer.wait()
                 assert result.ok, result
-                del pending[transfer.id]  # from here on its memory is ours again
+                del pending[transfer.id]  # The transfer's buffers may now be reused.
     return steps
 
 

@@ -1,4 +1,4 @@
-"""Prefill and decode on two vLLM engines of this host: `python examples/disaggregated/run.py`.
+"""Runs prefill and decode on two local vLLM engines: `python examples/disaggregated/run.py`.
 
 It starts a master, two nodes, the engines and the conductor, sends a few chats, and prints where
 each turn ran. It needs the extra `serve`, and vLLM with kvstore installed beside it. With two
@@ -25,7 +25,7 @@ from urllib.request import Request, urlopen
 KVSTORE = [sys.executable, "-m", "kvstore"]
 VLLM = ["-m", "vllm.entrypoints.cli.main", "serve"]
 READY = "Application startup complete"
-START_S = 1200  # a model may have to be downloaded
+START_S = 1200  # Start-up may include downloading the model.
 LOG = "The ship left the harbour at dawn, and by noon the wind had turned to the west. " * 40
 CHATS = {
     "long": [f"Here is a ship's log. {LOG}When did the ship leave?", "And the wind?"],
@@ -36,14 +36,14 @@ CHATS = {
 
 
 class Processes(ExitStack):
-    """Each writes its log into `folder`, and ends with the `with`."""
+    """Runs child processes that log to `folder`, and stops them when the `with` block exits."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._folder, self._started = folder, dict[str, subprocess.Popen[bytes]]()
 
     def start(self, name: str, command: list[str], **environment: str) -> None:
-        """Prints the command too, for whoever wants to run it on other hosts."""
+        """Starts a process, and prints its command so that you can run it on other hosts."""
         settings = [f"{variable}={value}" for variable, value in environment.items()]
         print(f"{name}: {shlex.join([*settings, *command])}", file=sys.stderr)
         with (self._folder / f"{name}.log").open("wb") as log:
@@ -58,7 +58,7 @@ class Processes(ExitStack):
         self.callback(stop, process)
 
     def wait_for(self, name: str, words: str) -> None:
-        """Until its log has them. Exits if any process ends."""
+        """Waits until the process `name` has logged `words`. Exits if any process dies."""
         deadline = time.monotonic() + START_S
         while words not in self._log(name):
             for other, process in self._started.items():
@@ -73,7 +73,7 @@ class Processes(ExitStack):
 
 
 def stop(process: subprocess.Popen[bytes]) -> None:
-    """With its children."""
+    """Stops a process and its children."""
     process.terminate()
     with suppress(subprocess.TimeoutExpired):
         process.wait(20)
@@ -83,14 +83,16 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 
 def free_addresses(count: int) -> list[str]:
-    """On loopback."""
+    """Returns `count` loopback addresses with unused ports."""
     with ExitStack() as stack:
         bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [f"127.0.0.1:{each.getsockname()[1]}" for each in bound]
 
 
 def hardware(engine: int, gpus: int, prefill_stages: int) -> tuple[list[str], dict[str, str]]:
-    """Flags and environment that give engine 0 (prefill) or 1 (decode) its share."""
+    """Returns the flags and environment that assign GPUs or cores to an engine. Engine 0 does
+    prefill, and engine 1 does decode.
+    """
     stages = 1 if engine else prefill_stages
     flags = [f"--pipeline-parallel-size={stages}"] if stages > 1 else []
     if gpus:
@@ -102,13 +104,17 @@ def hardware(engine: int, gpus: int, prefill_stages: int) -> tuple[list[str], di
     half = max(1, len(cores) // 2)
     own = ",".join(map(str, cores[-half:] if engine else cores[:half]))
     flags += ["--enforce-eager", "--dtype=float32", "--kv-cache-memory-bytes=1G"]
-    environment = {"VLLM_CPU_OMP_THREADS_BIND": "|".join([own] * stages)}  # Stages share cores.
-    environment |= {"VLLM_SERVER_DEV_MODE": "1"} if stages > 1 else {}  # for `warm_up`
+    # All pipeline stages of an engine share the same cores.
+    environment = {"VLLM_CPU_OMP_THREADS_BIND": "|".join([own] * stages)}
+    # Development mode enables the /collective_rpc endpoint that `warm_up` calls.
+    environment |= {"VLLM_SERVER_DEV_MODE": "1"} if stages > 1 else {}
     return flags, environment | {"TORCHDYNAMO_DISABLE": "1"}
 
 
 def warm_up(url: str) -> None:
-    """vLLM's CPU build skips the run in which later stages allocate their inputs."""
+    """Runs a dummy batch so that later pipeline stages allocate their input buffers. vLLM's CPU
+    build skips this step at start-up.
+    """
     body = json.dumps({"method": "execute_dummy_batch"}).encode()
     request = Request(f"{url}/collective_rpc", body, {"Content-Type": "application/json"})
     urlopen(request, timeout=600).close()
@@ -117,7 +123,7 @@ def warm_up(url: str) -> None:
 def deploy(
     processes: Processes, python: str, model: str, dram: str, stages: int, more: list[str]
 ) -> tuple[str, dict[str, str]]:
-    """The conductor's URL, and the engines' roles by theirs."""
+    """Starts all processes. Returns the conductor's URL, and a map from engine URL to role."""
     count = "import torch; print(torch.cuda.device_count())"
     asked = subprocess.run([python, "-c", count], capture_output=True, text=True, check=False)
     if asked.returncode:
@@ -133,7 +139,8 @@ def deploy(
         node, engine = others[2 * number : 2 * number + 2]
         flags = [f"--listen={node}", f"--master={master}", f"--dram={dram}"]
         processes.start(f"{role} node", [*KVSTORE, "node", *flags])
-        options = {"address": master, "node": node}  # "node": two nodes share this host.
+        # The "node" option selects this engine's node, because two nodes share the host.
+        options = {"address": master, "node": node}
         options |= {"pipeline_splits": [1, stages]} if stages > 1 else {}
         connector = {
             "kv_connector": "KvstoreConnector",
@@ -146,7 +153,8 @@ def deploy(
         flags += ["--enable-prompt-tokens-details", f"--kv-transfer-config={json.dumps(connector)}"]
         processes.start(f"{role} engine", [python, *VLLM, model, *flags, *more], **environment)
         roles[f"http://{engine}"] = role
-        if gpus == stages:  # vLLM measures a GPU's memory as it starts, and nobody may take any
+        # Engines that share a GPU start in turn, because vLLM profiles GPU memory at start-up.
+        if gpus == stages:
             processes.wait_for(f"{role} engine", READY)
     for role in roles.values():
         processes.wait_for(f"{role} engine", READY)
@@ -187,7 +195,7 @@ def turn(url: str, model: str, messages: list[dict[str, str]], roles: dict[str, 
 
 
 def main() -> None:
-    """Flags that it does not know go to both engines."""
+    """Runs the example, and passes unknown flags on to both engines."""
     parser = argparse.ArgumentParser(description=__doc__, epilog="Other flags go to vllm serve.")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--vllm-python", default=sys.executable, help="if vLLM is in another one")

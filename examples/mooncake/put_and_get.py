@@ -1,4 +1,4 @@
-"""A program for Mooncake Store, which knows nothing of kvstore.
+"""Shows that a program written for Mooncake Store runs unchanged on kvstore.
 
 kvstore node &
 kvstore mooncake python examples/mooncake/put_and_get.py 127.0.0.1:7400

@@ -1,6 +1,6 @@
-"""A chat whose earlier turns come from the store: `python examples/transformers/chat.py [ADDRESS]`.
+"""Runs a chat that reuses earlier turns' KV: `python examples/transformers/chat.py [ADDRESS]`.
 
-With the address of a node or master, a second run finds what the first one has left.
+Given the address of a node or master, a second run reuses the KV that the first run stored.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""Two questions about one document: the second finds the document's KV in the store.
+"""Asks two questions about one document. The second finds the document's KV in the store.
 
 python examples/vllm/offline.py MODEL            a folder or a name, as vLLM takes it
 
@@ -20,10 +20,10 @@ DOCUMENT = "The store keeps blocks of keys and values. " * 100
 
 
 def main():
-    """Asks both."""
+    """Asks both questions, and times each answer."""
     llm = LLM(model=sys.argv[1], kv_transfer_config=CONNECTOR)
     for question in ("What does it keep?", "Who reads it?"):
-        llm.reset_prefix_cache()  # as if this were another engine
+        llm.reset_prefix_cache()  # With vLLM's own cache empty, any hit comes from the store.
         began = time.monotonic()
         (output,) = llm.generate([DOCUMENT + question], SamplingParams(max_tokens=16))
         print(
@@ -32,5 +32,5 @@ def main():
         )
 
 
-if __name__ == "__main__":  # vLLM starts processes that import this file
+if __name__ == "__main__":  # vLLM starts processes that import this file.
     main()

@@ -10,7 +10,7 @@ function_named = type(ffi.lib).__getattr__
 
 
 def only_functions(library, name):
-    """Python's own names are none."""
+    """Looks up a C function in llvmlite, but rejects Python's names such as `__dict__`."""
     if name.startswith("__"):
         raise AttributeError(name)
     return function_named(library, name)
