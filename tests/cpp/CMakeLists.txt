@@ -2,7 +2,7 @@
 
 option(KVSTORE_FUZZ "Build the fuzzer in place of the tests; it needs Clang 16" OFF)
 
-# The fake of CUDA's driver. Once it is loaded, the core finds it by this name before any other.
+# Once the fake CUDA driver is loaded, the core finds it by name instead of the real driver.
 add_library(fake_cuda SHARED EXCLUDE_FROM_ALL fake_cuda.cc)
 target_compile_options(fake_cuda PRIVATE -O2)
 set_target_properties(fake_cuda PROPERTIES OUTPUT_NAME cuda SUFFIX .so.1 LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
@@ -25,14 +25,15 @@ if(KVSTORE_FUZZ)
   return()
 endif()
 
-# The fake of UCX with an RDMA NIC. The tests load it where KVSTORE_UCX_LIBRARY names it.
+# Tests load this fake of UCX and its RDMA NICs when KVSTORE_UCX_LIBRARY points to it.
 add_library(fake_ucx SHARED fake_ucx.cc)
 target_compile_options(fake_ucx PRIVATE ${common_level})
 target_link_options(fake_ucx PRIVATE -Wl,-soname,libucp.so.0)
 set_target_properties(fake_ucx PROPERTIES OUTPUT_NAME card NO_SONAME ON LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}")
 
 file(GLOB tests CONFIGURE_DEPENDS test_*.cc)
-if(KVSTORE_SANITIZE STREQUAL "thread")  # It has nothing to find in a file whose tests start no thread.
+# ThreadSanitizer can find nothing in files whose tests start no thread.
+if(KVSTORE_SANITIZE STREQUAL "thread")
   foreach(test IN LISTS tests)
     file(STRINGS "${test}" threaded REGEX "thread|async|Copier|Disks|Node::open|served\\.h|gpu_engine\\.h")
     if(NOT threaded)

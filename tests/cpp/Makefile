@@ -15,10 +15,10 @@ SANITIZE ?=
 WERROR ?=
 TESTS ?=
 SEEDS ?=
-# 1: the core is compiled as a few large units. That is quicker from scratch, but slow after an edit.
+# WHOLE=1 compiles the core as a few large units: faster from scratch, but slower after an edit.
 WHOLE ?=
 OPTIMIZE ?= -O1
-# Another architecture. Debian: g++-aarch64-linux-gnu and qemu-user.
+# Cross-compiling needs the Debian packages g++-aarch64-linux-gnu and qemu-user.
 ARCH ?=
 ifneq ($(ARCH),)
 CXX := $(ARCH)-linux-gnu-g++
@@ -48,9 +48,9 @@ endef
 # runtime takes those bytes for its bounds, and the leak check crashes at exit. Leaks are still found.
 export ASAN_OPTIONS ?= detect_stack_use_after_return=1:strict_string_checks=1:intercept_tls_get_addr=0
 export UBSAN_OPTIONS ?= print_stacktrace=1
-# The threshold: mapping the shadow of each large buffer anew costs more than clearing it.
+# The mmap threshold is raised, because remapping a buffer's shadow costs more than clearing it.
 export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:clear_shadow_mmap_threshold=33554432:suppressions=$(CURDIR)/thread.supp
-# UCX would put hooks into the allocator, which is the sanitizer's own.
+# UCX's memory hooks are disabled, because they would conflict with the sanitizer's allocator.
 export UCX_MEM_EVENTS ?= n
 
 .PHONY: all check simulate $(build)/simulate fuzz clean

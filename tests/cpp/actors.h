@@ -1,9 +1,10 @@
-// Who works on a simulated node: writers, readers, viewers and an operator, as step machines.
+// Defines the actors that drive a simulated node one step at a time: writers, readers, viewers and
+// an operator.
 #pragma once
 
 #include "simulation.h"
 
-// The server has a Reader too, and the linker must tell the two apart.
+// The inline namespace keeps this file's Reader from clashing with the server's at link time.
 namespace kvstore::inline actors {
 
 class SessionActor : public Actor {
@@ -25,7 +26,8 @@ class SessionActor : public Actor {
   std::vector<BlockKey> keys_;
 };
 
-// reserve, write half, write the rest, commit | abort; stops anywhere, for as long as it likes.
+// A Writer reserves slots, writes them in two halves, and then commits or aborts. It may stall for
+// any length of time between steps.
 class Writer final : public SessionActor {
  public:
   using SessionActor::SessionActor;
@@ -58,8 +60,8 @@ class Writer final : public SessionActor {
  private:
   struct Item {
     Status told = Status::kOutOfSpace;
-    uint32_t attempt = 0;  // once granted
-    uint64_t written = 0;  // bytes
+    uint32_t attempt = 0;  // The attempt number is 0 until a slot is granted.
+    uint64_t written = 0;  // This many bytes have been written.
   };
 
   void reserve() {
@@ -70,7 +72,7 @@ class Writer final : public SessionActor {
     for (size_t i = skip; i < keys_.size(); ++i) {
       lengths_.push_back(world_.plan.sizes[world_.below(world_.plan.sizes.size())]);
     }
-    // Now and then the keys are from before the last clear.
+    // The writer sometimes keeps a namespace version from before the last clear.
     if (version_ == 0 || world_.below(2) == 0) version_ = core().space.version;
     chain_ = world_.below(4) != 0;
     const bool stuck = session_->stuck_bytes(world_.now) > core().limits.stuck_bytes_max;
@@ -81,7 +83,7 @@ class Writer final : public SessionActor {
     admit(stuck);
   }
 
-  // Tells the checker what the node has decided now.
+  // Reports the node's new grants and refusals to the checker.
   void admit(bool stuck) {
     bool refused = false;
     for (size_t i = 0; i < items_.size(); ++i) {
@@ -116,7 +118,7 @@ class Writer final : public SessionActor {
     }
   }
 
-  // Half of each granted block at a time; false once all are whole.
+  // Writes the next half of each granted block. Returns false if nothing was left to write.
   bool write() {
     if (world_.below(3) == 0 && version_ == core().space.version &&
         session_->reserve_more(*batch_, chain_, world_.now)) {
@@ -146,7 +148,8 @@ class Writer final : public SessionActor {
     for (size_t i = 0; i < items_.size(); ++i) {
       expected[i] = batch_->statuses[i];
       if (expected[i] == Status::kExists && batch_->version != session_->space().version.load()) {
-        expected[i] = Status::kStale;  // it was held at reserve, and cleared since
+        // The block existed at reserve time, but the namespace has been cleared since.
+        expected[i] = Status::kStale;
       }
       if (items_[i].attempt == 0) continue;
       checker().written(items_[i].attempt);
@@ -167,7 +170,7 @@ class Writer final : public SessionActor {
     come_late();
   }
 
-  // The attempt is over; saying so again does nothing.
+  // Checks that a late commit or abort of a finished put has no effect.
   void come_late() {
     if (world_.below(2) == 0) {
       REQUIRE_FALSE(session_->commit(batch_->id, items_.size(), Status::kCancelled));
@@ -187,7 +190,7 @@ class Writer final : public SessionActor {
   int asleep_until_ = 0;
 };
 
-// A peer with a lease on what it looked up.
+// Leaseholder is the base of the actors that look up blocks and hold a lease on them.
 class Leaseholder : public SessionActor {
  public:
   using SessionActor::SessionActor;
@@ -220,11 +223,11 @@ class Leaseholder : public SessionActor {
   }
 
   std::shared_ptr<LeaseBatch> lease_;
-  uint32_t version_ = 0;  // of the namespace, at the lookup
+  uint32_t version_ = 0;  // This was the namespace's version at the lookup.
 };
 
-// lookup, begin_read, copy half, copy the rest, end_read with the check, release; now and then the
-// release is asked for in the middle of the read.
+// A Reader looks up blocks, copies them in two halves, verifies them and releases the lease.
+// Sometimes it requests the release in the middle of the read.
 class Reader final : public Leaseholder {
  public:
   using Leaseholder::Leaseholder;
@@ -237,7 +240,7 @@ class Reader final : public Leaseholder {
         break;
       case Stage::kBegin:
         if (!session_->begin_read(*lease_)) {
-          REQUIRE(lease_->ended);  // revoked, or the session died
+          REQUIRE(lease_->ended);  // The lease was revoked, or its session died.
           stage_ = Stage::kRelease;
           return;
         }
@@ -287,7 +290,7 @@ class Reader final : public Leaseholder {
         ++world_.client_counters.reads;
         continue;
       }
-      // The reader only complains; the owner's own check decides, and drops the block.
+      // A reader only reports corruption. The node verifies the block itself before dropping it.
       REQUIRE(checker().is_rotted(*found));
       const bool in_table = is_current(keys_[i], *found);
       REQUIRE_FALSE(core().blocks.scrubber.check(*found));
@@ -297,7 +300,7 @@ class Reader final : public Leaseholder {
     }
   }
 
-  // Whether the key still names the block under our lease.
+  // Returns whether `key` still refers to the leased block.
   bool is_current(const BlockKey& key, const Found& found) {
     const auto now = core().blocks.table.lease(core().blocks.stripes.name(key, core().space), 0);
     if (!now) return false;
@@ -309,7 +312,7 @@ class Reader final : public Leaseholder {
   std::vector<std::vector<uint8_t>> copies_;
 };
 
-// Holds views, some for ever, and looks at the bytes where they stand.
+// A Viewer reads blocks in place through zero-copy views, and holds some views indefinitely.
 class Viewer final : public Leaseholder {
  public:
   using Leaseholder::Leaseholder;
@@ -352,8 +355,8 @@ class Viewer final : public Leaseholder {
   int until_ = 0;
 };
 
-// Everything else that happens to a node: background eviction, revoking, removal, pins, clears;
-// deaths and rot.
+// The Operator causes all other events on a node: background eviction, lease revocation, removals,
+// pins, clears, client deaths and bit flips.
 class Operator final : public SessionActor {
  public:
   using SessionActor::SessionActor;

@@ -1,5 +1,5 @@
-// Watches one node of a simulation from outside: keeps its own ledger of what was put, of who may
-// write where and of who reads where, and fails the run (doctest) on the first contradiction.
+// The checker keeps an independent record of a simulated node's puts, and of which client may read
+// or write which memory. It fails the test as soon as the node contradicts that record.
 #pragma once
 
 #include <doctest/doctest.h>
@@ -21,7 +21,7 @@ class Checker {
  public:
   explicit Checker(Core& core) : core_(core) {}
 
-  // ---- puts. Numbers of attempts are never used twice, on any node.
+  // ---- Puts. Attempt numbers are unique across all nodes.
 
   struct Put {
     uint32_t block;
@@ -30,7 +30,7 @@ class Checker {
     bool committed = false;
   };
 
-  // Item `i` of `batch` has been granted: nobody else may have a byte of its memory.
+  // Records the grant of item `i`, and checks that no other client uses any of its memory.
   void granted(const GrantBatch& batch, size_t i, uint32_t attempt) {
     const GrantBatch::Item& item = batch.items[i];
     REQUIRE(attempt != 0);
@@ -43,7 +43,7 @@ class Checker {
     claims_.push_back(std::move(claim));
   }
 
-  // The writer is about to commit: what it wrote still stands there.
+  // Checks, just before a commit, that the slot still holds what the writer wrote.
   void written(uint32_t attempt) const {
     const auto at = std::ranges::find(claims_, attempt, &Claim::attempt);
     REQUIRE(at != claims_.end());
@@ -52,7 +52,7 @@ class Checker {
     REQUIRE(payload_fault(read_slot(core_, at->slot, put.length), put.block, attempt) == "");
   }
 
-  // Exactly what a commit must answer, asked before it.
+  // Returns the status that committing `attempt` now must produce.
   Status expected(uint32_t attempt) const {
     const Put& put = puts_.at(attempt);
     if (put.version != core_.space.version.load()) return Status::kStale;
@@ -65,7 +65,8 @@ class Checker {
     if (committed) REQUIRE(core_.blocks.table.holds(key_of(put.block), core_.space));
   }
 
-  // A block of `length` bytes was refused, by a batch that has used `keys`.
+  // Checks that a refused block of `length` bytes could not have fit, even by evicting all idle
+  // blocks other than the batch's own `keys`.
   void refused(uint64_t length, std::span<const BlockKey> keys) {
     REQUIRE(evictable_frames(keys) < frames_for(1, shape_of(length)));
   }
@@ -81,7 +82,7 @@ class Checker {
       Claim claim{found->slot, found->generation, 0, batch,
                   core_.pool.extents(found->slot, found->length)};
       for (const Claim& other : claims_) {
-        if (overlap(claim, other)) {  // two readers of one block share it, nobody else
+        if (overlap(claim, other)) {  // Only readers of the same block may share memory.
           REQUIRE(other.lease != nullptr);
           REQUIRE((other.slot == claim.slot && other.generation == claim.generation));
         }
@@ -90,13 +91,13 @@ class Checker {
     }
   }
 
-  // Under an open lease: the slot is still the one that was leased.
+  // Checks that a leased slot has not been reused.
   void unmoved(const Found& found) const {
     REQUIRE(header(found.slot).generation.load() == found.generation);
   }
 
-  // A read that passed its checksums: what some put committed under this key, since the last clear
-  // before the lookup, and nothing else.
+  // Checks a read that passed its checksums. The bytes must come from a put that committed this key
+  // in the namespace version that the lookup saw.
   void read(uint32_t block, std::span<const uint8_t> bytes, uint32_t version) const {
     const auto is_put = [&](const auto& record) {
       const auto& [attempt, put] = record;
@@ -113,9 +114,9 @@ class Checker {
     REQUIRE(is_put(*at));
   }
 
-  // ---- faults and holds
+  // ---- Corruption, pins and removals
 
-  // A bit of this block was flipped: checksums must say so from now on.
+  // Records a bit flip in this slot, whose checksum must fail from now on.
   void rotted(SlotId slot) { rotted_.insert({slot, header(slot).generation.load()}); }
   bool is_rotted(const Found& found) const {
     return rotted_.contains({found.slot, found.generation});
@@ -125,7 +126,7 @@ class Checker {
     if ((pins_[number_of(key)] += change) == 0) pins_.erase(number_of(key));
   }
   bool is_pinned(const BlockKey& key) const { return pins_.contains(number_of(key)); }
-  void gone(const BlockKey& key) {  // removed, or dropped as corrupt
+  void gone(const BlockKey& key) {  // Records that a block was removed or dropped as corrupt.
     pins_.erase(number_of(key));
     REQUIRE_FALSE(core_.blocks.table.holds(key, core_.space));
   }
@@ -135,13 +136,13 @@ class Checker {
     REQUIRE(core_.blocks.list(core_.space).empty());
   }
 
-  // ---- the whole
+  // ---- Invariants of the whole node
 
-  // No slot has two owners, no pinned block has gone, and the node's own audit agrees.
+  // Checks that no slot has two owners, no pinned block is lost, and the node's audit passes.
   void census(uint64_t grants, uint64_t leases) {
     drop_ended();
     REQUIRE(core_.blocks.audit(grants, leases) == "");
-    std::map<uint64_t, uint64_t> ranges;  // begin → end
+    std::map<uint64_t, uint64_t> ranges;  // Maps each used range's start to its end.
     const auto add = [&](SlotId slot, uint64_t length) {
       for (const Extent& extent : core_.pool.extents(slot, length)) {
         if (extent.bytes == 0) continue;
@@ -175,8 +176,8 @@ class Checker {
   struct Claim {
     SlotId slot;
     uint64_t generation;
-    uint32_t attempt;                   // of a writer
-    std::shared_ptr<LeaseBatch> lease;  // of a reader
+    uint32_t attempt;                   // Only a writer's claim has an attempt.
+    std::shared_ptr<LeaseBatch> lease;  // Only a reader's claim has a lease.
     Extents extents;
   };
 
@@ -192,7 +193,7 @@ class Checker {
   void drop_ended() {
     std::erase_if(claims_, [](const Claim& c) { return c.lease != nullptr && c.lease->ended; });
   }
-  // Free, or filled with blocks that nobody holds and that are not in `used`.
+  // Counts the frames that are free or hold only evictable blocks that are not in `used`.
   uint32_t evictable_frames(std::span<const BlockKey> used) {
     drop_ended();
     uint32_t frames = 0;
@@ -208,7 +209,7 @@ class Checker {
   }
 
   Core& core_;
-  std::map<uint32_t, Put> puts_;  // by attempt
+  std::map<uint32_t, Put> puts_;  // Puts are keyed by attempt number.
   std::vector<Claim> claims_;
   std::map<uint32_t, int> pins_;
   std::set<std::pair<SlotId, uint64_t>> rotted_;

@@ -1,5 +1,5 @@
-// The core over a small real segment, without thread or clock: what node.h is in production.
-// Random names come from a seed, so that a run can be replayed.
+// Builds a node's core over a small real segment, like node.h but without threads or a clock.
+// Random ids come from a seed, so that a run can be replayed.
 #pragma once
 
 #include <doctest/doctest.h>
@@ -19,7 +19,7 @@
 
 namespace kvstore {
 
-// Its frames get memory when they are first written.
+// Returns a segment whose frames are backed by memory only when first written.
 inline std::unique_ptr<Segment> make_segment(uint32_t frames) {
   std::string error;
   auto segment = Segment::create({frames * kFrameBytes, false}, &error);
@@ -28,11 +28,11 @@ inline std::unique_ptr<Segment> make_segment(uint32_t frames) {
 }
 
 struct CoreOptions {
-  uint64_t seed = 0;  // of the keys' hash
+  uint64_t seed = 0;  // This value seeds the hash of the keys.
   uint64_t reserve_blocks = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
-  std::optional<Nanos> clock_start = std::nullopt;  // of a node in a cluster
+  std::optional<Nanos> clock_start = std::nullopt;  // Set this to act as a node in a cluster.
 
   NodeOptions of_node() const {
     NodeOptions options;
@@ -69,7 +69,7 @@ struct Core {
 inline BlockKey key_of(uint32_t number) {
   BlockKey key;
   memcpy(key.bytes.data(), &number, sizeof number);
-  key.bytes[kChainBytes + 3] = 1;  // world size
+  key.bytes[kChainBytes + 3] = 1;  // The key's shard is rank 0 of world size 1.
   return key;
 }
 
@@ -85,10 +85,10 @@ inline std::vector<BlockKey> keys_of(uint32_t first, uint32_t count) {
   return keys;
 }
 
-// Bytes [first, first + bytes) of a slot's block, piece by piece in order.
+// Visits bytes [first, first + bytes) of a slot's block in order, one extent at a time.
 template <class Visit>
 void visit_slot(const Core& core, SlotId slot, uint64_t first, uint64_t bytes, Visit&& visit) {
-  uint64_t start = 0;  // of the extent, in the block
+  uint64_t start = 0;  // `start` is the current extent's offset within the block.
   for (const Extent& extent : core.pool.extents(slot, first + bytes)) {
     const uint64_t begin = std::max(first, start);
     const uint64_t end = std::min(first + bytes, start + extent.bytes);
@@ -99,7 +99,7 @@ void visit_slot(const Core& core, SlotId slot, uint64_t first, uint64_t bytes, V
   }
 }
 
-// Writes bytes [first, end) of what put `attempt` of `block` stores.
+// Writes bytes [first, end) of the test payload for (`block`, `attempt`) into the slot.
 inline void write_slot(const Core& core, SlotId slot, uint32_t block, uint32_t attempt,
                        uint64_t first, uint64_t end) {
   visit_slot(core, slot, first, end - first, [&](std::span<uint8_t> piece, uint64_t at) {
@@ -123,8 +123,8 @@ inline Checksums checksums(std::span<const uint8_t> bytes, uint64_t part_bytes) 
   return parts;
 }
 
-// reserve → write → commit of one block, past any session. Depth is its place in the chain of
-// `batch`.
+// Reserves, writes and commits one block without a session. `depth` is the block's position in the
+// chain that `batch` puts.
 inline Status put_block(Core& core, uint32_t block, uint64_t length, uint32_t attempt,
                         uint64_t batch, size_t depth = 0) {
   const Stamp stamp = make_stamp(batch, depth);

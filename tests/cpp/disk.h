@@ -1,4 +1,4 @@
-// Folders for an SSD tier, and disks that fail when they are told to.
+// Provides temporary folders for an SSD tier, and disks with fault injection.
 #pragma once
 
 #include <doctest/doctest.h>
@@ -38,13 +38,13 @@ inline std::unique_ptr<Disks> open_disks(const DiskFolder& folder, uint64_t byte
   return disks;
 }
 
-// What happens to a disk, as its test decides.
+// A test sets these flags to make a disk fail or hang.
 struct DiskFaults {
   std::atomic<bool> writes_fail{false};
   std::atomic<bool> reads_fail{false};
-  std::atomic<bool> hangs{false};  // what comes meanwhile waits
+  std::atomic<bool> hangs{false};  // While this is set, requests queue up in `waiting`.
   std::mutex mutex;
-  std::vector<DiskRequest> waiting;  // guarded by mutex
+  std::vector<DiskRequest> waiting;  // `mutex` guards this queue.
 };
 
 class FaultyQueue final : public DiskQueue {

@@ -1,14 +1,17 @@
-// A stand-in for CUDA's driver, built as libcuda.so.1, for machines without a GPU.
+// Fakes the CUDA driver for machines without a GPU. It is built as libcuda.so.1.
 //
-// As on a GPU: the host cannot touch a device's memory. Work is done later, by another thread: in
-//   order within a stream, in any order between streams; a copy long after it was asked for, unless
-//   somebody waits for it. Until then what it fills is rubbish. Functions want a current context.
-// The gather/scatter kernel is the shipped PTX (translate_ptx.py), run thread by thread in shuffled order.
-// It keeps a list of faults: an access outside registered or allocated memory; work on memory that
-//   another stream is still at, unless the host has seen that end; memory freed or unregistered while
-//   a copy may still use it.
-// What it cannot show: speed, limits of real drivers, whether our declarations fit theirs, what a
-//   driver compiles the PTX to, and what the default stream waits for by itself.
+// As on a real GPU, the host cannot access GPU memory, and calls need a current context. Another
+// thread runs the work, in order within a stream and in any order across streams. A copy is delayed
+// unless a caller waits for it, and until then its target holds garbage. The gather/scatter kernel
+// is the shipped PTX (translate_ptx.py), run one thread at a time in shuffled order.
+//
+// The fake records these faults:
+// 1. an access outside registered or allocated memory;
+// 2. work on memory that another stream uses, unless the host has seen that stream finish;
+// 3. freeing or unregistering memory that a copy may still use.
+//
+// It cannot test speed, real drivers' limits, whether our declarations match theirs, how a driver
+// compiles the PTX, or the default stream's implicit synchronisation.
 #include "fake_cuda.h"
 
 #include <string_view>
@@ -25,14 +28,14 @@ constexpr int kRelaxed = 2;
 constexpr size_t kGranuleBytes = size_t{2} << 20;
 
 Gpu& gpu() {
-  static Gpu& one = *new Gpu();  // never destroyed: its thread goes on
+  static Gpu& one = *new Gpu();  // The Gpu is leaked, because its thread never stops.
   return one;
 }
 
-thread_local int contexts = 0;      // pushed by this thread
-thread_local int capture_mode = 0;  // the strictest
+thread_local int contexts = 0;      // This thread has pushed this many contexts.
+thread_local int capture_mode = 0;  // Mode 0 is CUDA's strictest stream capture mode.
 
-// What most calls begin with.
+// Counts a driver call, and returns an error if it lacks a context or breaks a graph capture.
 int allowed() {
   ++gpu().calls;
   if (contexts == 0) return kInvalidContext;
@@ -94,7 +97,7 @@ const char* fake_faults() {
   return faults.c_str();
 }
 
-// ---- the driver's
+// ---- The CUDA driver API
 
 int cuInit(unsigned) { return 0; }
 int cuDriverGetVersion(int* version) {
@@ -109,7 +112,7 @@ int cuGetErrorString(int error, const char** text) {
   return 0;
 }
 int cuDeviceGetCount(int* count) {
-  const char* const given = getenv("FAKE_CUDA_GPUS");  // A process uses only one of them.
+  const char* const given = getenv("FAKE_CUDA_GPUS");  // A process uses only one of the GPUs.
   *count = given == nullptr ? 1 : std::stoi(given);
   return 0;
 }
@@ -197,7 +200,8 @@ int cuMemFree_v2(uint64_t address) {
   if (const int refused = allowed()) return refused;
   return gpu().free(address, Kind::kDevice, true) ? 0 : kInvalidValue;
 }
-// Reserved addresses have their memory at once, so the other calls only check their arguments.
+// The fake backs addresses as soon as they are reserved, so the other virtual memory calls only
+// check their arguments.
 int cuMemGetAllocationGranularity(size_t* bytes, const void*, int) {
   *bytes = kGranuleBytes;
   return allowed();
@@ -217,7 +221,7 @@ int cuMemMap(uint64_t address, size_t bytes, size_t, uint64_t handle, uint64_t) 
 int cuMemSetAccess(uint64_t address, size_t, const int* access, size_t) {
   return access[0] == 1 && access[2] == 3 && gpu().reaches(address) ? allowed() : kInvalidValue;
 }
-// This counts as an engine's work.
+// The fake treats a memset as a kernel of the inference engine.
 int cuMemsetD8Async(uint64_t address, uint8_t value, size_t bytes, void* stream) {
   if (const int refused = allowed()) return refused;
   fake_kernel(stream, address, std::vector(bytes, value).data(), bytes, 100);
@@ -238,7 +242,8 @@ int cuMemFreeHost(void* memory) {
 int cuMemHostRegister_v2(void* memory, size_t bytes, unsigned flags) {
   gpu().take_time_to_pin();
   if (const int refused = allowed()) return refused;
-  // As the driver does, it takes only memory that is mapped writable. Older kernels lack the advice.
+  // Like the real driver, the fake accepts only writable mappings. It tests that with
+  // MADV_POPULATE_WRITE, which older kernels lack.
   constexpr int kPopulateWrite = 23;
   static const bool known = madvise(nullptr, 0, kPopulateWrite) == 0;
   const bool backs = known && !gpu().planted("no copies");
@@ -258,7 +263,7 @@ int cuMemHostGetDevicePointer_v2(uint64_t* address, void* memory, unsigned flags
   *address = reinterpret_cast<uintptr_t>(memory);
   return flags == 0 && gpu().reaches(*address) ? 0 : kInvalidValue;
 }
-// A module is its text. It must be what a driver for CUDA 12.0 loads.
+// Uses the PTX text as the module handle, and rejects PTX that is too new for CUDA 12.0.
 int cuModuleLoadData(void** module, const void* image) {
   if (const int refused = allowed()) return refused;
   const std::string_view text(static_cast<const char*>(image));
@@ -268,7 +273,7 @@ int cuModuleLoadData(void** module, const void* image) {
   *module = const_cast<void*>(image);
   return 0;
 }
-// It knows one kernel, whose argument must be as long in the PTX as it is here.
+// Finds the gather/scatter kernel, whose PTX parameter must have the size of kernel::Launch.
 int cuModuleGetFunction(void** function, void* module, const char* name) {
   if (const int refused = allowed()) return refused;
   const std::string argument =

@@ -1,4 +1,4 @@
-// The fake GPU behind fake_cuda.cc: its memory, its streams, and the thread that does their work.
+// Implements the fake GPU behind fake_cuda.cc: its memory, its streams and their worker thread.
 #pragma once
 
 #include <sys/mman.h>
@@ -33,19 +33,20 @@ inline constexpr int kInvalidValue = 1, kOutOfMemory = 2, kNotReady = 600, kIlle
 
 struct Stream;
 
-// A copy, a launch of the gather/scatter kernel, or what an engine computes.
+// Work is one item in a stream: a copy, a gather/scatter launch, or an engine's kernel.
 struct Work {
   Stream* stream = nullptr;
-  uint64_t number = 0;  // in its stream, from 1
+  uint64_t number = 0;  // Each stream numbers its work from 1.
   Clock::time_point due;
   uint8_t* target = nullptr;
   const uint8_t* source = nullptr;
   size_t bytes = 0;
-  std::vector<uint8_t> result;  // an engine's; `source` points into it
+  std::vector<uint8_t> result;  // For an engine's kernel, `source` points into this output.
   std::optional<kernel::Launch> launch;
   uint32_t threads = 0;
   bool fails = false;
-  // A launch knows its ranges only when it has run. Until then it collects what must not meet them.
+  // A launch's memory ranges are known only after it has run. Until then, `beside` collects the
+  // concurrent work that must be checked for overlap with them.
   std::optional<std::vector<Range>> ranges;
   std::vector<std::pair<std::shared_ptr<Work>, std::string>> beside;
 };
@@ -54,7 +55,7 @@ struct Stream {
   std::deque<std::shared_ptr<Work>> waiting;
   uint64_t given = 0;
   uint64_t done = 0;
-  uint64_t seen = 0;  // the host knows that these are done
+  uint64_t seen = 0;  // The host has synchronised with the work up to this number.
   bool failed = false;
   std::optional<Clock::time_point> busy_since;
 };
@@ -84,14 +85,14 @@ class Gpu {
     map_.add({address, address + bytes, contents(address), Kind::kDevice});
     return address;
   }
-  // The host's memory becomes the contents of a new allocation.
+  // Returns a new GPU allocation that is backed by the given host memory.
   uint64_t adopt(uint8_t* memory, size_t bytes) {
     const uint64_t address = allocate(bytes);
     const std::lock_guard lock(mutex_);
     map_.regions.at(address + bytes).contents = memory;
     return address;
   }
-  // Page tables take whole pieces of 2 MiB.
+  // Returns the GPU memory left after page tables for pinned memory, which grow in 2 MiB steps.
   uint64_t free_bytes() {
     constexpr uint64_t kPiece = uint64_t{2} << 20;
     const uint64_t tables = (pinned_bytes / pinned_per_table_byte + kPiece - 1) / kPiece * kPiece;
@@ -122,7 +123,8 @@ class Gpu {
     const std::lock_guard lock(mutex_);
     return map_.find(address, 1) != nullptr;
   }
-  // Notes a fault if work may still use the region that begins here. False if there is none.
+  // Frees the region that starts at `first`, or returns false if there is none. Records a fault if
+  // queued work may still use the region.
   bool free(uint64_t first, Kind kind, bool for_good) {
     std::unique_lock lock(mutex_);
     const Region* const found = map_.find(first, 1);
@@ -130,7 +132,7 @@ class Gpu {
     const Region region = *found;
     compare(touching({first, region.end, true}), "memory was freed while a copy may still use it");
     if (!for_good) return true;
-    // What is reported need not end the process.
+    // Wait for work that uses the region, so that the recorded fault does not also cause a crash.
     const auto may_use = [&](const std::shared_ptr<Work>& work) {
       const auto meets = [&](const Range& one) { return one.meets({first, region.end, true}); };
       return work->stream->done < work->number &&
@@ -152,7 +154,7 @@ class Gpu {
     return streams_.emplace_back(std::make_unique<Stream>()).get();
   }
 
-  // Copies nothing yet.
+  // Enqueues a copy, which the worker thread performs later.
   int copy(Stream* stream, uint64_t target, uint64_t source, size_t bytes) {
     const std::lock_guard lock(mutex_);
     const Region* const to = map_.find(target, bytes);
@@ -218,7 +220,8 @@ class Gpu {
     std::unique_lock lock(mutex_);
     const uint64_t number = stream->given;
     for (const auto& work : stream->waiting) {
-      if (work->result.empty()) work->due = {};  // not an engine's
+      // Waiting expedites all work except the engine's kernels.
+      if (work->result.empty()) work->due = {};
     }
     given_.notify_one();
     ++waiters;
@@ -236,7 +239,7 @@ class Gpu {
     });
   }
 
-  // ---- a network card's
+  // ---- Access by the fake NIC
   bool card_comes(uint64_t address, size_t bytes, bool writes) {
     if (card_fails.load() > 0) {
       --card_fails;
@@ -313,7 +316,7 @@ class Gpu {
     work->ranges = {range};
     return work;
   }
-  // Notes the fault if the work meets that of another stream whose end the host has not seen.
+  // Records the fault `what` if `work` overlaps unsynchronised work of another stream.
   void compare(const std::shared_ptr<Work>& work, const std::string& what) {
     for (const auto& other : unseen_) {
       if (other->stream != work->stream) compare(work, other, what);
@@ -347,7 +350,7 @@ class Gpu {
     std::erase_if(unseen_, [](const auto& work) { return work->number <= work->stream->seen; });
     return stream->failed ? kIllegalAddress : 0;
   }
-  // Of the streams whose next work is due, any; else `wake` is when to look again.
+  // Returns any stream whose next work is due. If none is, `wake` says when to check again.
   Stream* next(Clock::time_point* wake) {
     std::vector<Stream*> ready;
     const auto look = [&](Stream* one) {
@@ -361,7 +364,7 @@ class Gpu {
     for (const auto& one : streams_) look(one.get());
     return ready.empty() ? nullptr : ready[random_() % ready.size()];
   }
-  // Returns the ranges in order, with those joined that touch.
+  // Returns the ranges sorted, with adjacent ones merged.
   static std::vector<Range> joined(std::vector<Range> ranges) {
     std::ranges::sort(ranges, {}, &Range::first);
     std::vector<Range> fewer;
@@ -406,7 +409,7 @@ class Gpu {
       if (work->launch) {
         run_kernel(work, lock);
       } else {
-        lock.unlock();  // it takes its time, beside the host's
+        lock.unlock();  // The copy runs concurrently with the host's threads.
         if (!work->fails) memcpy(work->target, work->source, work->bytes);
         lock.lock();
       }
@@ -421,12 +424,14 @@ class Gpu {
   uint8_t* contents_;
   std::mutex mutex_;
   std::atomic<size_t> used_{0};
-  // Guarded by mutex_.
+  // mutex_ guards the following members.
   MemoryMap map_;
   Stream default_;
-  std::vector<std::unique_ptr<Stream>> streams_;  // never freed: work may point to them
+  // Streams are never freed, because work may still point to them.
+  std::vector<std::unique_ptr<Stream>> streams_;
   std::vector<std::shared_ptr<Work>> unseen_;
-  std::vector<std::pair<uint64_t, std::vector<uint8_t>>> written_;  // by a card, not yet seen
+  // These writes by the NIC have not been flushed yet.
+  std::vector<std::pair<uint64_t, std::vector<uint8_t>>> written_;
   std::string faults_;
   std::string planted_;
   FakeCounts counts_{};

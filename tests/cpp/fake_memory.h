@@ -1,4 +1,4 @@
-// The memory that the fake GPU (fake_cuda.cc) can reach, and how it runs the gather/scatter kernel.
+// Tracks the memory that the fake GPU can access, and runs the gather/scatter kernel on it.
 #pragma once
 
 #include <algorithm>
@@ -50,7 +50,7 @@ struct MemoryMap {
     regions[region.end] = region;
     return true;
   }
-  std::map<uint64_t, Region> regions;  // by their ends
+  std::map<uint64_t, Region> regions;  // Regions are keyed by their end address.
 };
 
 struct Range {
@@ -62,15 +62,15 @@ struct Range {
   }
 };
 
-// One launch. An access outside the map, or one that is not aligned, does nothing and is noted.
+// Executes one kernel launch. An unmapped or misaligned access is skipped, and sets `illegal`.
 class KernelRun {
  public:
   KernelRun(MemoryMap map, const kernel::Launch& launch) : map_(std::move(map)), launch_(launch) {}
 
   bool illegal = false;
-  bool wrong_stride = false;  // a planted fault
+  bool wrong_stride = false;  // Tests set this to inject an indexing bug.
 
-  // Thread after thread, each to its end, in shuffled order.
+  // Runs each GPU thread to completion, in shuffled order.
   void run(uint32_t threads, uint32_t seed) {
     std::vector<uint32_t> order(threads);
     std::iota(order.begin(), order.end(), 0);
@@ -80,7 +80,7 @@ class KernelRun {
       ptx_thread(order[i] / kBlock, order[i] % kBlock, kBlock, threads / kBlock, *this);
   }
 
-  // What the launch touches. A move's flat side counts as touched from its first to its last byte.
+  // Returns the memory that the launch accesses. The contiguous side of a copy counts as one range.
   std::vector<Range> ranges(bool strided_too) {
     std::vector<Range> all;
     for (uint32_t number = 0; number < launch_.num_moves && !illegal; ++number) {
@@ -113,7 +113,7 @@ class KernelRun {
     return bytes;
   }
 
-  // ---- the kernel's Memory
+  // ---- The memory interface that the kernel calls
   template <class T>
   T table(uint64_t address, uint32_t index) {
     return read<T>(address + index * sizeof(T), tables_);

@@ -1,12 +1,14 @@
-// A stand-in for UCX with two RDMA cards that reach a GPU's memory (GPUDirect), built as
-// libucp.so.0. Everybody is in one process, where "remote" memory is read by a copy.
+// Fakes UCX with two RDMA NICs that support GPUDirect. It is built as libucp.so.0. All peers live
+// in one process, so a remote read is a memory copy.
 //
-// As by a card: a read is done later, while its worker is progressed; it sees lent memory only; a
-//   GPU's memory (fake_cuda.cc) is read and written without the host's. Reads may fail, on demand.
-// As on Soft-RoCE: each card leads only to its like, and reads over a link that is down neither end
-//   nor fail. An address with a second byte is a silent peer's: its reads end only after their
-//   endpoint was closed and fake_let_go() was called.
-// What it cannot show: speed, what real cards refuse, and whether our declarations fit UCX's.
+// As on a real NIC, a read completes later, while its worker is progressed. It can access only
+// registered memory, and accesses GPU memory (fake_cuda.cc) directly. Tests can make reads fail.
+//
+// As on Soft-RoCE, each NIC reaches only the peer's NIC of the same number, and reads hang while
+// their link is down. An address with a second byte denotes an unresponsive peer, whose reads end
+// only after the endpoint is closed and fake_let_go() is called.
+//
+// The fake cannot test speed, real NICs' restrictions, or whether our declarations match UCX's.
 #include <sys/eventfd.h>
 #include <unistd.h>
 
@@ -30,7 +32,7 @@ using kvstore::RequestOptions;
 constexpr int8_t kFailed = -3, kCancelled = -16, kOutOfMemory = -4;
 
 struct Context {
-  char nic;  // its number
+  char nic;  // This is the NIC's number.
   bool has_efa;
 };
 struct Worker;
@@ -44,24 +46,25 @@ struct Read {
   size_t bytes;
   uint64_t key;
   RequestOptions options;
-  const Endpoint* endpoint;  // It is null once that is closed.
+  const Endpoint* endpoint;  // The pointer is null once the endpoint is closed.
   bool silent;
   int8_t status = kvstore::kUcxUnderWay;
 };
 struct Worker {
   int wake = eventfd(0, EFD_NONBLOCK);
   std::deque<Read*> reads;
-  char nic = '0';  // its number, which is also its address
+  char nic = '0';  // The NIC's number also serves as the worker's address.
 };
 
 std::atomic<int> endpoints_made{0}, workers_made{0}, reads_cancelled{0}, contexts_with_efa{0};
 std::atomic<bool> link_down[2], refuses_memory, registers_slowly, lets_go, has_efa;
-std::atomic<size_t> region_bytes_max[2];  // of each card; zero is no limit
+std::atomic<size_t> region_bytes_max[2];  // Each NIC has its own limit; 0 means unlimited.
 std::mutex mutex;
-std::multimap<uint64_t, size_t> lent;  // by address, which is its key; guarded by mutex
+// Maps each registered address, which doubles as the remote key, to its size. `mutex` guards it.
+std::multimap<uint64_t, size_t> lent;
 
-// As a card copies: in step with nobody. Readers find out afterwards whether a slot was given away
-// meanwhile, so the thread sanitizer does not look.
+// Copies without synchronisation, like a NIC. ThreadSanitizer is disabled here, because readers
+// detect afterwards whether the slot was reused during the copy.
 __attribute__((no_sanitize("thread"))) void copy_beside(void* target, const void* source,
                                                         size_t bytes) {
   auto* const to = static_cast<volatile uint8_t*>(target);
@@ -91,7 +94,7 @@ int8_t copy(const Read& read) {
   return done ? kvstore::kUcxDone : kFailed;
 }
 
-// UCX 1.16 takes GPU memory for the host's unless its context is current.
+// UCX 1.16 mistakes GPU memory for host memory unless the CUDA context is current.
 void want_context(const void* memory) {
   if (fake_is_device(reinterpret_cast<uintptr_t>(memory)) && !fake_has_context())
     fake_fault("UCX was given GPU memory without a current context");
@@ -112,9 +115,8 @@ int fake_reads_cancelled() { return reads_cancelled.load(); }
 void fake_add_efa(bool adds) { has_efa.store(adds); }
 int fake_contexts_with_efa() { return contexts_with_efa.load(); }
 void fake_let_go(bool lets) { lets_go.store(lets); }
-void fake_register_slowly(bool slowly) {
-  registers_slowly.store(slowly);
-}  // until it is called again
+// Stalls memory registration until this is called again with false.
+void fake_register_slowly(bool slowly) { registers_slowly.store(slowly); }
 void fake_limit_regions(int nic, size_t bytes) { region_bytes_max[nic].store(bytes); }
 void fake_refuse_memory(bool refuses) { refuses_memory.store(refuses); }
 void fake_set_link_down(int nic, bool down) { link_down[nic].store(down); }
@@ -156,7 +158,7 @@ void ucp_context_print_info(void* context, FILE* to) {
       to);
 }
 int8_t ucp_context_query(void*, ContextReport* report) {
-  report->memory_kinds = 3;  // the host's, CUDA's
+  report->memory_kinds = 3;  // The two bits stand for host memory and CUDA memory.
   return 0;
 }
 int8_t ucp_worker_create(void* context, const void*, void** worker) {
@@ -263,7 +265,7 @@ void* ucp_get_nbx(void* endpoint, void* target, size_t bytes, uint64_t source, v
 int8_t ucp_request_check_status(void* request) { return static_cast<Read*>(request)->status; }
 void ucp_request_free(void* request) { delete static_cast<Read*>(request); }
 
-// Of the way without a card, which nobody takes here.
+// Active messages are used only without an RDMA NIC, so these functions are stubs.
 int8_t ucp_worker_set_am_recv_handler(void*, const void*) { return 0; }
 void* ucp_am_send_nbx(void*, unsigned, const void*, size_t, const void*, size_t, const void*) {
   abort();

@@ -1,9 +1,9 @@
-// Damaged and random messages into the codec and into what a small node answers: no byte sequence
-// may do worse than be refused. Two ways in: `make fuzz` (libFuzzer, where clang has it), and a
-// test of seeded mutations in the ordinary binary.
+// Feeds corrupted and random messages to the codec and to a small node, which may at worst reject
+// them. It runs under libFuzzer (`make fuzz`), and with seeded mutations in the normal test binary.
 //
-// An input is a series of [type][payload: how much, does it come][body bytes: u16][body]. Fields
-// that name a lease are made to name one that is held, half of the time.
+// An input is a series of [type][payload selector][body length: u16][body]. The selector determines
+// the payload's size and whether all of it arrives. Half of the lease ids are replaced by a valid
+// one.
 #include <algorithm>
 #include <random>
 #include <string>
@@ -22,7 +22,7 @@ namespace {
 using Bytes = std::vector<uint8_t>;
 using In = std::span<const uint8_t>;
 constexpr uint64_t kPart = 4096;
-constexpr int kAgain = 2;  // who waits for room asks so often, and then goes
+constexpr int kAgain = 2;  // A request that waits for space is retried this many times.
 
 [[noreturn]] void give_up(const std::string& why) {
   fprintf(stderr, "%s\n", why.c_str());
@@ -34,7 +34,7 @@ constexpr int kAgain = 2;  // who waits for room asks so often, and then goes
 namespace wire {
 namespace {
 
-// Decodes; what is a message must be the one encoding of itself.
+// Checks that any body that decodes is encoded back to exactly the same bytes.
 template <class Message>
 void codec(In body) {
   for (uint16_t version = kVersionMin; version <= kVersionMax; ++version) {
@@ -74,8 +74,8 @@ void decode_all(In bytes) {
 
 namespace {
 
-// A node that several inputs share; each has sessions of its own, one that maps and one that does
-// not, and leaves nothing behind.
+// Target is a node that several fuzz inputs share. Each input gets one session with shared memory
+// and one without, and must leak nothing.
 class Target {
  public:
   Target() {
@@ -86,7 +86,8 @@ class Target {
     node_ = Node::open(options, &error);
     if (node_ == nullptr || !node_->settle(monotonic_now() + 60'000 * kMillisecond))
       give_up("no node: " + error);
-    node_->limits().random = [this] { return ++names_; };  // small: inputs can name them
+    // Ids are kept small, so that fuzz inputs can guess them.
+    node_->limits().random = [this] { return ++names_; };
   }
 
   void take(In input) {
@@ -138,7 +139,7 @@ class Target {
       const auto leased = wire::decode<wire::Leased>(outcome.reply->body, 1);
       if (leased) last_lease_ = leased->lease;
     }
-    uint8_t sum = 0;  // every byte that would be sent is there
+    uint8_t sum = 0;  // Reading both ends of each piece checks that the payload is accessible.
     for (const auto piece : outcome.reply->payload) {
       if (!piece.empty()) sum = static_cast<uint8_t>(sum + piece.front() + piece.back());
     }
@@ -147,7 +148,7 @@ class Target {
     return !outcome.reply->closes;
   }
 
-  // Mostly what the message would have behind it.
+  // Returns the payload size to announce, which usually matches the message.
   uint64_t payload_bytes(wire::Type type, uint8_t payload, In body) const {
     if (payload >= 200) return uint64_t{1} << (payload - 200) % 41;
     if (type != wire::Type::kPut && type != wire::Type::kWrite) return 0;
@@ -167,7 +168,7 @@ class Target {
     return bytes;
   }
 
-  // False: the connection was lost in between.
+  // Delivers a payload. Returns false to simulate losing the connection partway through.
   static bool fill(Sink& sink, uint8_t payload) {
     SinkCursor cursor(sink);
     uint64_t left = payload % 8 == 7 ? 100 : UINT64_MAX;
@@ -223,8 +224,8 @@ BlockKey key_numbered(uint8_t number) {
   return key;
 }
 
-// Whole conversations: a put in steps and one in a message, a get, a read under a lease, and the
-// rest.
+// Returns a valid sequence of requests to mutate. It includes a multi-step put, a single-message
+// put, a get and a leased read.
 Bytes conversation(std::mt19937_64& random) {
   Bytes input;
   wire::Reserve reserve;

@@ -1,4 +1,4 @@
-// An engine on the fake GPU (fake_cuda.h), and what tests of blocks on a GPU share.
+// Provides an engine on the fake GPU (fake_cuda.h), and shared fixtures for the GPU tests.
 #pragma once
 
 #include <doctest/doctest.h>
@@ -19,15 +19,16 @@
 namespace kvstore::on_gpu {
 
 inline constexpr int64_t kHeads = 6, kTokens = 256, kHeadBytes = 2048;
-inline constexpr uint64_t kPageBytes = kHeads * kTokens * kHeadBytes;  // 3 MiB: several slices
-inline constexpr uint64_t kPageStride = kPageBytes + 4096;             // of pages on the device
+// A page has 3 MiB, so that transfers are split into several slices.
+inline constexpr uint64_t kPageBytes = kHeads * kTokens * kHeadBytes;
+inline constexpr uint64_t kPageStride = kPageBytes + 4096;  // GPU pages have gaps between them.
 inline constexpr uint32_t kPages = 7;
 
 inline CallLimits within(Nanos time) { return {monotonic_now() + time, nullptr, true}; }
 inline const CallLimits kPatient{kNever, nullptr, true};
 
-// A device that has run its self-test with this setting in the environment. It stays, as the
-// process's own do.
+// Returns a Device that ran its self-test with this environment variable set. As in production, the
+// Device is never destroyed.
 inline const Device& device_with(const std::string& variable = "", const std::string& value = "") {
   static auto& known = *new std::map<std::string, std::unique_ptr<Device>>();
   std::unique_ptr<Device>& device = known[variable + "=" + value];
@@ -69,7 +70,7 @@ inline bool all(const std::vector<Status>& statuses, Status status) {
   return std::ranges::count(statuses, status) == std::ssize(statuses);
 }
 
-// An engine whose pages have the token first: heads are woven into each other.
+// This engine's pages are token-major, so the attention heads are interleaved in memory.
 struct Engine {
   explicit Engine(const Device& of = device_with())
       : memory(fake_allocate(kPages * kPageStride)), stream(fake_stream()), device(&of) {
@@ -86,7 +87,7 @@ struct Engine {
   }
   uint64_t address(uint32_t page) const { return memory + page * kPageStride; }
 
-  // The model computes a page: some time from now it holds this block.
+  // Enqueues a kernel that fills `page` with the payload of `block` after `after_us`.
   void compute(uint32_t page, uint32_t block, int after_us) {
     const std::vector<uint8_t> logical = payload(block, 1, kPageBytes);
     std::vector<uint8_t> as_held(kPageBytes);
@@ -117,7 +118,7 @@ struct Engine {
     return use;
   }
 
-  // These move the first pages.
+  // put() and get() use the engine's first pages, one per key.
   PutOutcome put(Transport& store, const std::vector<BlockKey>& keys,
                  const CallLimits& limits = kPatient) const {
     const std::vector<uint64_t> lengths(keys.size(), kPageBytes);

@@ -1,4 +1,4 @@
-// A Tier on the heap, which evicts its oldest blocks. It shows the least that a tier must do.
+// Implements a minimal example of a Tier, which stores blocks on the heap and evicts the oldest.
 #pragma once
 
 #include <condition_variable>
@@ -121,9 +121,9 @@ class MemoryTier final : public Tier {
   }
 
   const uint64_t capacity_bytes_;
-  mutable std::mutex mutex_;  // It guards the rest.
+  mutable std::mutex mutex_;  // The mutex guards the members below.
   std::map<uint64_t, Bytes> reserved_;
-  std::map<uint64_t, Block> blocks_;  // by generation, so the oldest is the first
+  std::map<uint64_t, Block> blocks_;  // Blocks are keyed by generation, so the oldest is first.
   uint64_t generation_ = 0, bytes_ = 0;
   std::atomic<uint64_t> num_erased_{0};
   bool stopping_ = false;

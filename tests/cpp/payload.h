@@ -1,6 +1,6 @@
-// Payload that proves itself: each 8-byte word of a block names its place in the block (24 bits),
-// the block (16) and the put that wrote it (24, never 0). A mix of two puts, a shift, a foreign
-// block and a zero fill all show.
+// Generates self-verifying test payloads. Each 8-byte word encodes its position (24 bits), its
+// block (16) and its put attempt (24, never 0). This exposes mixed puts, shifted data, a wrong
+// block and zero fill.
 #pragma once
 
 #include <algorithm>
@@ -14,13 +14,14 @@ namespace kvstore {
 
 constexpr size_t kRunWords = 512;
 
-// The words from `place` on. Sanitizers see them when they are copied or compared, a run at once.
+// Generates the payload words from index `place` on. Sanitizers are disabled here, because they
+// check the whole array at once when it is copied or compared.
 [[gnu::no_sanitize("address", "thread", "undefined")]] inline void payload_run(
     uint64_t (&words)[kRunWords], uint32_t block, uint32_t attempt, uint64_t place) {
   for (uint64_t& word : words) word = place++ << 40 | uint64_t{block} << 24 | attempt;
 }
 
-// Bytes [first, first + out.size()) of what put `attempt` of `block` stores.
+// Fills `out` with the payload of (`block`, `attempt`), starting at byte offset `first`.
 inline void fill_payload(std::span<uint8_t> out, uint32_t block, uint32_t attempt,
                          uint64_t first = 0) {
   uint64_t words[kRunWords];
@@ -39,7 +40,7 @@ inline std::vector<uint8_t> payload(uint32_t block, uint32_t attempt, uint64_t l
   return bytes;
 }
 
-// Empty, or the first word that is not what put `attempt` of `block` stores.
+// Describes the first word that differs from the expected payload, or returns an empty string.
 inline std::string payload_fault(std::span<const uint8_t> bytes, uint32_t block, uint32_t attempt) {
   uint64_t words[kRunWords];
   for (size_t at = 0; at < bytes.size(); at += sizeof(words)) {
@@ -56,7 +57,7 @@ inline std::string payload_fault(std::span<const uint8_t> bytes, uint32_t block,
   return {};
 }
 
-// The put the bytes say they are from. REQUIRES: at least 3 bytes.
+// Returns the put attempt that a payload encodes. REQUIRES: `bytes` has at least 3 bytes.
 inline uint32_t payload_attempt(std::span<const uint8_t> bytes) {
   return static_cast<uint32_t>(bytes[0] | bytes[1] << 8 | bytes[2] << 16);
 }

@@ -1,4 +1,4 @@
-// What most test files include. With WHOLE=1 it is compiled once, and put before each of them.
+// Lists the headers that most tests need. With WHOLE=1 this is their precompiled header.
 #include <doctest/doctest.h>
 
 #include <future>

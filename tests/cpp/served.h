@@ -1,4 +1,4 @@
-// A node behind its server, and clients of it, in one process: over real sockets and real mappings.
+// Runs a node, its server and its clients in one process, over real sockets and shared memory.
 #pragma once
 
 #include <dlfcn.h>
@@ -18,12 +18,13 @@ namespace kvstore {
 inline constexpr uint64_t kPart = 64 << 10;
 inline const std::string kSocket = "/tmp/kvstore-test-" + std::to_string(getpid()) + ".sock";
 
-// UCX too, where KVSTORE_UCX_LIBRARY names it. Here both sides are one fabric, which reads itself.
+// Returns the transports to test, including UCX if KVSTORE_UCX_LIBRARY is set. Client and node then
+// share one UCX instance, which reads from itself.
 inline std::vector<PathKind> ways() {
   std::vector<PathKind> all{PathKind::kTcp, PathKind::kShm};
   const char* const library = getenv("KVSTORE_UCX_LIBRARY");
   if (library == nullptr) return all;
-  // Loaded, it is found by its name, before the system's.
+  // Loading the library first makes later lookups by name find it instead of the system's UCX.
   REQUIRE(dlopen(library, RTLD_NOW) != nullptr);
   all.push_back(PathKind::kUcx);
   return all;
@@ -71,7 +72,7 @@ struct Served {
     if (client == nullptr) error = failure.text();
     return {client, client == nullptr ? nullptr : &client->current()};
   }
-  // Until the sessions of clients that are gone have ended.
+  // Waits until the sessions of disconnected clients have ended, and then audits the node.
   void settle() {
     while (server->counts()[1].second > 0) std::this_thread::yield();
     CHECK(node->num_granted() == 0);

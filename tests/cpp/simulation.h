@@ -1,5 +1,5 @@
-// Nodes on virtual time. No thread and no clock: `now` is a number, random comes from the seed, and
-// what peers do is one call after another. Who does what stands in actors.h.
+// Simulates nodes deterministically on one thread, with virtual time and seeded randomness. The
+// clients' behaviour is defined in actors.h.
 #pragma once
 
 #include <cstdarg>
@@ -12,14 +12,15 @@
 
 namespace kvstore {
 
-// What a schedule is made of, drawn from its seed.
+// Setup holds the parameters of one simulation run, which are drawn from its seed.
 struct Setup {
   uint32_t frames, keys;
   uint64_t reserve_blocks;
   Nanos lease, grant;
   uint32_t writers, readers, viewers;
-  uint64_t view_permille, stuck_permille;  // of the pool
-  // How often a peer stops, gives up, dies; a bit flips; time leaps; the namespace is cleared.
+  uint64_t view_permille, stuck_permille;  // These limits are in thousandths of the pool's size.
+  // These are the probabilities of client stalls, aborts and deaths, and of bit flips, time jumps
+  // and namespace clears.
   uint64_t stop_permille, abort_permille, death_permille, rot_permille, leap_permille,
       clear_permille;
   std::vector<uint64_t> sizes;
@@ -86,19 +87,19 @@ inline std::string to_text(const Setup& plan) {
   return text;
 }
 
-// How often what happened, over all schedules: a fault that never comes tests nothing.
+// Counts events across all runs, so that the test can check that each fault really occurred.
 struct ClientCounters {
   uint64_t committed = 0, existed = 0, stale = 0, refused = 0, aborted = 0, late = 0, stops = 0;
   uint64_t reads = 0, corrupt = 0, revoked = 0, views = 0, views_refused = 0, deaths = 0;
   uint64_t stuck = 0, evictions = 0;
 };
 
-// One peer, or the operator: does a little at each step.
+// An Actor is a simulated client or operator that performs one small action per step.
 class Actor {
  public:
   virtual ~Actor() = default;
   virtual void step() = 0;
-  virtual bool idle() const = 0;  // holds nothing
+  virtual bool idle() const = 0;  // Returns whether the actor holds no grant or lease.
   virtual void session_died(const Session&) {}
 };
 
@@ -117,7 +118,7 @@ struct SimulatedNode {
     return std::make_shared<Session>(core.blocks, core.space, core.limits, kSimulatedPart,
                                      *core.blocks.namespaces.part_size(kSimulatedPart));
   }
-  // A peer's process dies: what it was doing ends there, but for views, whose session stays.
+  // Simulates a client's death. Its operations end, but its views and their session object remain.
   void kill(size_t which) {
     const std::shared_ptr<Session> gone = sessions[which];
     sessions[which] = open_session();
@@ -149,7 +150,7 @@ struct SimulatedNode {
 };
 
 struct World {
-  // Two nodes with the same keys side by side: nothing is global.
+  // Creates two nodes that use the same keys, which would expose any shared global state.
   World(uint64_t seed, bool printing, ClientCounters& counts)
       : random(seed), plan(draw_plan(random)), client_counters(counts), prints(printing) {
     for (int i = 0; i < 2; ++i) {
@@ -175,8 +176,8 @@ struct World {
   const bool prints;
   Nanos now = 0;
   int step = 0;
-  size_t at = 0;         // the node whose turn it is
-  bool healing = false;  // faults are over; everybody finishes
+  size_t at = 0;         // This is the index of the node that is taking a step.
+  bool healing = false;  // While healing, no new faults occur and all actors finish their work.
   uint32_t next_attempt = 1;
   std::vector<std::unique_ptr<SimulatedNode>> nodes;
 };

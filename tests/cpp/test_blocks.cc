@@ -1,5 +1,5 @@
-// The table of blocks: one commit point, first writer wins, leases and pins against removal and
-// eviction, versions, the order of eviction, and a random run against a naive model.
+// Tests the block table: atomic commits, first-writer-wins, protection by leases and pins,
+// namespace versions, and eviction order.
 #include "node/blocks.h"
 
 #include <doctest/doctest.h>
@@ -14,9 +14,9 @@ using namespace kvstore;
 
 namespace {
 
-constexpr uint64_t kBlock = 336 << 10;  // six cells a frame
+constexpr uint64_t kBlock = 336 << 10;  // Six blocks of this size fit in a frame.
 constexpr uint32_t kCells = 6;
-constexpr uint64_t kSmall = 128 << 10;  // each in a cell of its own
+constexpr uint64_t kSmall = 128 << 10;  // A block of this size takes exactly one cell of a frame.
 constexpr uint32_t kSmallCells = 16;
 
 std::optional<Found> lease(Core& core, uint32_t block) {
@@ -104,7 +104,7 @@ TEST_CASE("a removed block stays readable under its lease and its memory follows
   CHECK(core.blocks.table.remove(key_of(1), core.space));
   CHECK_FALSE(core.blocks.table.remove(key_of(1), core.space));
   CHECK_FALSE(holds(core, 1));
-  // The key may come back while the old bytes are still being read, and is another block then.
+  // Putting the key again creates a separate block while the old one is still being read.
   REQUIRE(put_block(core, 1, kBlock, 6) == Status::kOk);
   CHECK(slots(core) == 2);
   CHECK(core.blocks.audit(0, 2) == "");
@@ -133,7 +133,7 @@ TEST_CASE("leased and pinned blocks outlast any pressure") {
   CHECK(holds(core, 0));
   CHECK(holds(core, 1));
   CHECK(payload_fault(read_slot(core, held->slot, kBlock), 0, 3) == "");
-  // Let go, they are the oldest and go first; a pin counts.
+  // Released blocks become evictable. Block 1 was pinned twice, so one unpin does not release it.
   core.blocks.table.release(held->entry);
   CHECK(core.blocks.table.unpin(key_of(1), core.space));
   put_block(core, 300, kBlock);
@@ -151,7 +151,7 @@ TEST_CASE("leased and pinned blocks outlast any pressure") {
 TEST_CASE("a victim pinned after it was chosen is spared") {
   Core core(1);
   PolicyRule rule(PolicyKind::kLru);
-  Policy policy(rule);  // chooses as the table's does, from the same stamps
+  Policy policy(rule);  // Given the same access times, this picks the same victim as the table.
   const SizeClass size_class = shape_of(kBlock).size_class;
   for (uint32_t block = 0; block < kCells; ++block) {
     const uint64_t batch = core.blocks.clock.next();
@@ -186,11 +186,12 @@ TEST_CASE("everything held is out of space, and one release is room") {
   CHECK(put_block(core, 100, kSmall) == Status::kOutOfSpace);
   CHECK(put_block(core, 101, 1) == Status::kOutOfSpace);
   core.blocks.table.release(held[3].entry);
-  CHECK(put_block(core, 101, kFrameBytes) == Status::kOutOfSpace);  // its neighbours are held
-  CHECK(holds(core, 3));  // refused without evicting what would not have sufficed
+  // No whole frame can be freed, because the neighbours of block 3 are still leased.
+  CHECK(put_block(core, 101, kFrameBytes) == Status::kOutOfSpace);
+  CHECK(holds(core, 3));  // The failed put did not evict anything in vain.
   CHECK(put_block(core, 100, kSmall) == Status::kOk);
   CHECK_FALSE(holds(core, 3));
-  // One whole frame let go is a frame for any size.
+  // Once all blocks of a frame are released, the frame can be reused for any block size.
   std::map<uint64_t, std::vector<EntryRef>> by_frame;
   for (uint32_t block = 0; block < 2 * kSmallCells; ++block) {
     if (block == 3) continue;
@@ -211,7 +212,7 @@ TEST_CASE("a batch never evicts what it has just used") {
   }
   CHECK(put_block(core, 100, kBlock, 1, batch, kCells) == Status::kOutOfSpace);
   CHECK(put_block(core, 100, kBlock) == Status::kOk);
-  CHECK_FALSE(holds(core, kCells - 1));  // the tail of that chain
+  CHECK_FALSE(holds(core, kCells - 1));  // The last block of the chain was evicted.
 }
 
 TEST_CASE("a chain is evicted from its tail to its head") {
@@ -223,7 +224,7 @@ TEST_CASE("a chain is evicted from its tail to its head") {
     for (uint32_t block = 0; block < kDepth; ++block) {
       REQUIRE(put_block(core, block, kBlock, 1, batch, block) == Status::kOk);
     }
-    // Used in part, as requests that share a prefix do: from the head down to some depth.
+    // Touch prefixes of random length, as requests with a shared prefix do.
     for (int use = 0; use < 5; ++use) {
       const uint64_t number = core.blocks.clock.next();
       const auto depth = static_cast<uint32_t>(random() % kDepth);
@@ -231,7 +232,8 @@ TEST_CASE("a chain is evicted from its tail to its head") {
         core.blocks.table.touch(core.blocks.stripes.name(key_of(block), core.space),
                                 make_stamp(number, block), true);
       }
-      if (random() % 3 == 0) {  // read, and let go in the middle of pressure
+      // Sometimes the blocks are leased, and released under memory pressure.
+      if (random() % 3 == 0) {
         std::vector<EntryRef> held;
         for (uint32_t block = 0; block <= depth; ++block) {
           const auto found = core.blocks.table.lease(
@@ -256,7 +258,7 @@ TEST_CASE("a chain is evicted from its tail to its head") {
   }
 }
 
-// Chains of 12 blocks come and go in turn, then another size takes a third of the pool.
+// Chains of 12 blocks cycle through the pool, and then another block size takes a third of it.
 TEST_CASE("a frame goes to another size by its youngest block, and few chains are cut") {
   constexpr uint32_t kDepth = 12;
   for (const auto& [length, total] :
@@ -279,12 +281,12 @@ TEST_CASE("a frame goes to another size by its youngest block, and few chains ar
     for (uint32_t i = 0; i < slots_in(frames, shape_of(4096)); ++i)
       REQUIRE(put_block(core, 1'000'000 + i, 4096) == Status::kOk);
     uint32_t cut = 0;
-    uint32_t lost = 0;  // of the newer half of what the pool held
+    uint32_t lost = 0;  // Counts the losses among the newer half of the pool's contents.
     for (uint32_t chain = 0; chain < chains; ++chain) {
       const uint32_t run = held(chain);
       for (uint32_t depth = run; depth < kDepth; ++depth) {
         if (!holds(core, chain * kDepth + depth)) continue;
-        ++cut;  // a tail without its head
+        ++cut;  // This chain has a suffix whose prefix was evicted.
         break;
       }
       if (chain >= chains - capacity / kDepth / 2) lost += kDepth - run;
@@ -353,7 +355,7 @@ TEST_CASE("after a clear no older block is answered and no older put commits") {
                                  Origin::kPut) == Status::kStale);
   CHECK(core.blocks.reserve(key_of(3), core.space, 1, kBlock, stamp, {stamp}, &taken) ==
         Status::kStale);
-  CHECK(slots(core) == 1);  // the leased one
+  CHECK(slots(core) == 1);  // Only the leased block still has a slot.
   CHECK(payload_fault(read_slot(core, found->slot, kBlock), 1, 5) == "");
   CHECK(core.blocks.audit(0, 1) == "");
   core.blocks.table.release(found->entry);
@@ -378,7 +380,7 @@ TEST_CASE("a key is answered in its own namespace only") {
 
 TEST_CASE("the owner's own check drops a block that went bad, and only that") {
   Core core(4);
-  const uint64_t length = 2 * kFrameBytes + 70'000;  // several extents and parts
+  const uint64_t length = 2 * kFrameBytes + 70'000;  // The block spans several extents and parts.
   REQUIRE(put_block(core, 1, length) == Status::kOk);
   REQUIRE(put_block(core, 2, kBlock) == Status::kOk);
   const auto good = lease(core, 2);
@@ -408,19 +410,19 @@ TEST_CASE("scrubbing finds what went bad and nothing else, and holds nothing") {
     visit_slot(core, found->slot, at, 1, [](std::span<uint8_t> piece, uint64_t) { piece[0] ^= 1; });
     core.blocks.table.release(found->entry);
   };
-  core.blocks.scrubber.scrub(UINT64_MAX, 20);  // once round
+  core.blocks.scrubber.scrub(UINT64_MAX, 20);  // This scrubs every block once.
   CHECK(core.blocks.table.counters().scrubbed >= 20);
   CHECK(core.blocks.table.counters().corrupt == 0);
   flip(7, length - 1);
   flip(3, 0);
   const auto held = lease(core, 12);
   flip(12, 100);
-  for (int i = 0; i < 40; ++i) core.blocks.scrubber.scrub(1, 1000);  // a block at a time
+  for (int i = 0; i < 40; ++i) core.blocks.scrubber.scrub(1, 1000);  // Each call scrubs one block.
   CHECK(core.blocks.table.counters().corrupt == 3);
   for (uint32_t block = 1; block <= 20; ++block) {
     CHECK(holds(core, block) == (block != 3 && block != 7 && block != 12));
   }
-  CHECK(core.pool.usage().slots == 18);  // the reader keeps what it holds
+  CHECK(core.pool.usage().slots == 18);  // The leased corrupt block keeps its slot.
   core.blocks.table.release(held->entry);
   CHECK(core.blocks.audit(0, 0) == "");
 }

@@ -1,4 +1,5 @@
-// Copies between nodes: what is ordered, and what a copy keeps. cluster/simulate.cc adds the faults.
+// Tests which copies between nodes the master orders, and which metadata a copy preserves.
+// cluster/simulate.cc tests copies under faults.
 #include <doctest/doctest.h>
 
 #include <map>
@@ -10,7 +11,7 @@
 namespace kvstore::sim {
 namespace {
 
-// A simulated cluster with one master, into whose nodes a test puts blocks directly.
+// SmallCluster simulates one master and some nodes, into which tests put blocks directly.
 class SmallCluster : public Cluster {
  public:
   explicit SmallCluster(size_t num_nodes) : Cluster(1, StateKind::kNone) {
@@ -51,7 +52,7 @@ class SmallCluster : public Cluster {
     return node(at).replication().drain().progress;
   }
 
-  std::vector<uint32_t> arrived;  // the blocks that were copied, in order
+  std::vector<uint32_t> arrived;  // Lists the copied blocks in order of arrival.
 };
 
 }  // namespace
@@ -71,7 +72,7 @@ TEST_CASE("repair waits for the silence, goes youngest first, and restores the c
   CHECK(cluster.under_replicated_blocks() == 0);
   const auto kept =
       cluster.node(2).blocks().replicas.offers(Replicas::Scope::kReplicated, cluster.now());
-  REQUIRE(kept.size() == 20);  // A copy keeps the wanted count, and the age.
+  REQUIRE(kept.size() == 20);  // A copy preserves the block's target replica count and its age.
   CHECK(std::abs(kept.back().age - 30 * kSecond) < 2 * kSecond);
 }
 
@@ -121,7 +122,7 @@ TEST_CASE("a full node is given only what is younger than its next victim") {
   CHECK(cluster.arrived.size() == 3);
   CHECK(cluster.under_replicated_blocks() == 7);
 
-  // The count falls when a put brings a replica, and when the short blocks are evicted.
+  // The under-replicated count falls when a put adds a replica, or when such blocks are evicted.
   cluster.put(2, 9, 2);
   cluster.run(timing.copies.replica_wait + kSecond);
   CHECK(cluster.under_replicated_blocks() == 6);

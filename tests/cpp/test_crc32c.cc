@@ -1,5 +1,5 @@
-// CRC32C: known answers, every path against the portable one at all small lengths and alignments,
-// and copies that touch nothing outside their target.
+// Tests CRC32C against known answers, and each implementation against the portable one at all small
+// lengths and alignments. Checksummed copies must not write outside their target.
 #include "values/crc32c.h"
 
 #include <doctest/doctest.h>
@@ -16,7 +16,7 @@ namespace {
 
 using Copy = uint32_t (*)(uint32_t, void*, const void*, size_t);
 
-// Around every border of the implementation: words, lines, three lines, streaming, longest lanes.
+// These lengths straddle the sizes at which the CRC implementation switches to another loop.
 const std::vector<size_t> kLongLengths = {
     1535,  2047,  2048,  2049,  3071,  4095,  4096,  4097,  8191,   8192,   12287,  16384,
     65535, 65536, 98303, 98304, 98305, 98496, 98559, 98560, 131072, 196608, 300001, 1048576};
@@ -28,7 +28,7 @@ std::vector<uint8_t> random_bytes(size_t count, uint64_t seed) {
   return bytes;
 }
 
-// Plain definition, bit by bit.
+// Computes CRC32C bit by bit from its definition, as a reference.
 uint32_t crc32c_by_bits(const uint8_t* data, size_t bytes) {
   uint32_t crc = ~0u;
   for (size_t i = 0; i < bytes; ++i) {
@@ -38,7 +38,8 @@ uint32_t crc32c_by_bits(const uint8_t* data, size_t bytes) {
   return ~crc;
 }
 
-// Copies between guarded ranges at the given alignments; true if sum, bytes and guards are right.
+// Copies at the given alignments. Returns whether the checksum and the copy are correct, and the
+// guard bytes around the target are intact.
 bool copies_right(Copy copy, const std::vector<uint8_t>& from, size_t from_at, size_t to_at,
                   size_t bytes) {
   constexpr size_t kGuardBytes = 128;
@@ -61,7 +62,7 @@ bool copies_right(Copy copy, const std::vector<uint8_t>& from, size_t from_at, s
 
 void check_known_answers(uint32_t (*crc)(uint32_t, const void*, size_t)) {
   std::array<uint8_t, 32> bytes{};
-  CHECK(crc(0, bytes.data(), 32) == 0x8A9136AAu);  // RFC 3720, B.4
+  CHECK(crc(0, bytes.data(), 32) == 0x8A9136AAu);  // The vectors are from RFC 3720, B.4.
   bytes.fill(0xFF);
   CHECK(crc(0, bytes.data(), 32) == 0x62A8AB43u);
   for (size_t i = 0; i < 32; ++i) bytes[i] = static_cast<uint8_t>(i);

@@ -1,5 +1,5 @@
-// Blocks in a GPU's memory, on the stand-in of fake_cuda.cc: nothing overtakes the engine's work,
-// nothing is let go too early, and what fails leaves no wrong block.
+// Tests GPU transfers on the fake driver (fake_cuda.cc). They must wait for the engine's kernels,
+// never release memory too early, and leave no wrong block after a failure.
 #include "gpu/device_stream.h"
 #include "gpu_engine.h"
 #include "node/transport_local.h"
@@ -7,7 +7,7 @@
 namespace kvstore::on_gpu {
 namespace {
 
-// Each test runs on all three paths.
+// Makes the calling test run once for each of the three GPU copy paths.
 const Device& each_path() {
   const Device* device = nullptr;
   SUBCASE("from the pinned pool") { device = &device_with(); }
@@ -38,7 +38,7 @@ struct Store {
                  const CallLimits& limits) const {
     return engine.get(*transport, keys, limits);
   }
-  // Whether the host finds the right bytes under a key, or nothing.
+  // Returns whether a get into host memory either misses or returns the correct bytes.
   bool right_or_missing(uint32_t block) const {
     std::vector<uint8_t> bytes(kPageBytes);
     const std::vector<BlockMemory> out{{reinterpret_cast<uintptr_t>(bytes.data()), bytes.size()}};
@@ -65,7 +65,7 @@ TEST_CASE("a GPU's pages are put after the work on them, and got before the next
   const GetOutcome outcome = store.get(engine, keys, kPatient);
   CHECK(all(outcome.statuses, Status::kOk));
   for (uint32_t i = 0; i < kPages; ++i) CHECK(engine.holds(i, 1 + i));
-  // The engine may go on at once: nothing of ours is still at its memory.
+  // The engine may overwrite its pages immediately, because no copy still uses them.
   for (uint32_t i = 0; i < kPages; ++i) engine.wipe(i, 0);
   CHECK(std::string(fake_faults()) == "");
   fake_settle();
@@ -126,7 +126,7 @@ TEST_CASE("blocks that are not held leave their pages alone") {
 TEST_CASE("a batch of copies that fails in its middle is an error, and no wrong block") {
   Engine engine(each_path());
   const Store store(engine);
-  constexpr uint32_t kSome = 3;  // A save has two slices or chunks.
+  constexpr uint32_t kSome = 3;  // Saving three pages takes two slices or staging chunks.
   uint32_t key = 1;
   for (const auto& [after, late] : {std::pair(0, false), {1, true}, {2, false}, {2, true}}) {
     fake_batches(late);
@@ -172,7 +172,7 @@ TEST_CASE("a graph that another thread captures stays whole") {
   CHECK(std::string(fake_faults()) == "");
 }
 
-// Whether the stand-in sees what the tests above rely on.
+// Checks that the fake driver detects the errors that the tests above rely on it to detect.
 TEST_CASE("planted faults are noticed") {
   Engine engine;
   std::string error;

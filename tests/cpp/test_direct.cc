@@ -1,5 +1,5 @@
-// Blocks in a GPU's memory that a network card reads and writes by itself (GPUDirect), on stand-ins
-// for both: fake_cuda.cc and fake_ucx.cc. They run where KVSTORE_GPUDIRECT is set (Makefile).
+// Tests GPUDirect RDMA on a fake GPU (fake_cuda.cc) and fake NICs (fake_ucx.cc). The tests run only
+// if KVSTORE_GPUDIRECT is set, as the Makefile does.
 #include <future>
 
 #include "gpu_engine.h"
@@ -8,17 +8,17 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kPageBytes = uint64_t{3} << 20;  // two pass at once
+constexpr uint64_t kPageBytes = uint64_t{3} << 20;  // Two pages fit in a staging buffer.
 constexpr uint32_t kPages = 7;
 
-// An engine's pages, each in two pieces: the keys and the values.
+// Holds an engine's GPU pages, each of which has separate K and V halves.
 struct Pages {
   Pages() : memory(fake_allocate(2 * kPages * kHalf)), stream(fake_stream()) {
     const auto runs = std::make_shared<const BlockMemory::Runs>(
         BlockMemory::Runs{{0, kHalf, {}}, {kPages * kHalf, kHalf, {}}});
     for (uint32_t i = 0; i < kPages; ++i) pages.emplace_back(memory + i * kHalf, runs);
   }
-  // The model computes all pages: some time from now they hold these blocks.
+  // Enqueues kernels that fill all pages with `blocks` after a delay.
   void compute(const std::vector<std::vector<uint8_t>>& blocks) const {
     constexpr int kAfterUs = 1000;
     for (uint32_t i = 0; i < kPages; ++i) {
@@ -73,7 +73,7 @@ struct DirectStore {
     const DeviceUse use = engine.use();
     return get_blocks(*store, batch.keys, engine.pages, &use, {}, soon());
   }
-  // What a client sees that has no GPU.
+  // Checks that a TCP client without a GPU reads the batch correctly.
   void check_held(Batch* batch) const {
     const auto other = served.connect(PathKind::kTcp);
     CHECK(other->get(batch->keys, batch->targets, {}, soon()).statuses == kAllOk);
@@ -153,7 +153,8 @@ TEST_CASE("a block that is damaged at the node does not stay on a GPU") {
   engine.compute(other.data);
   const GetOutcome outcome = direct.get(engine, batch);
   for (uint32_t i = 0; i < kPages; ++i) {
-    CHECK((outcome.statuses[i] == Status::kOk) == (i != 2));  // corrupt, or a miss: already found
+    // Block 2 is reported as corrupt, or as a miss if the node has already dropped it.
+    CHECK((outcome.statuses[i] == Status::kOk) == (i != 2));
     const bool untouched = outcome.statuses[i] == Status::kMiss;
     CHECK(engine.read(i) == (i != 2      ? batch.data[i]
                              : untouched ? other.data[i]
@@ -198,7 +199,8 @@ TEST_CASE("a node that comes back where no card reaches the GPU is not read from
   setenv("KVSTORE_GPUDIRECT", "0", 1);
   direct.served.serve();
   fake_card_bytes();
-  const Nanos wait = monotonic_now() + 10'000 * kMillisecond;  // until it is met again
+  // The get is retried until the client has reconnected.
+  const Nanos wait = monotonic_now() + 10'000 * kMillisecond;
   while (direct.get(engine, batch).statuses != direct.kAllOk) REQUIRE(monotonic_now() < wait);
   setenv("KVSTORE_GPUDIRECT", "1", 1);
   CHECK(fake_card_bytes() == 0);
@@ -261,7 +263,8 @@ TEST_CASE("a connection over a NIC stays while it is idle") {
   Batch batch(1, {kPageBytes});
   REQUIRE(direct.store->put(batch.request(1), batch.sources, soon()).statuses[0] == Status::kOk);
   const int before = made();
-  std::this_thread::sleep_for(std::chrono::milliseconds(5'500));  // Others are closed after 5 s.
+  // The sleep exceeds the 5 s after which ordinary idle connections are closed.
+  std::this_thread::sleep_for(std::chrono::milliseconds(5'500));
   CHECK(direct.store->get(batch.keys, batch.targets, {}, soon()).statuses[0] == Status::kOk);
   CHECK(made() == before);
 }
@@ -305,7 +308,7 @@ TEST_CASE("both NICs carry a call, and those that stall leave it to the other an
   }
   for (const int nic : {0, 1}) {
     set_down(nic, true);
-    // A NIC that has seemed slow may get no slice until its speed is forgotten.
+    // Retry, because a NIC that seemed slow may get no traffic until its speed estimate expires.
     for (const Nanos until = soon().deadline; direct.store->paths()[nic].state != "down";) {
       REQUIRE(monotonic_now() < until);
       round_trip();
@@ -335,7 +338,7 @@ TEST_CASE("a NIC reads all peers by one worker, and a silent one holds up only i
   on_gpu::until([&] { return cancelled() > cancelled_before; });
   CHECK(read(fabric->address(), got.data(), 3'600'000 * kMillisecond) == Io::kDone);
   CHECK(got == lent);
-  // The NIC may still write to the target, so the call must not give it back.
+  // The NIC may still write to the target buffer, so the call must not return yet.
   CHECK(stalled.wait_for(std::chrono::milliseconds(20)) == std::future_status::timeout);
   let_go(true);
   CHECK(stalled.get() == Io::kTimedOut);
@@ -364,7 +367,7 @@ TEST_CASE("TCP serves while a node registers its pool, and the NICs take over af
 }
 
 TEST_CASE("a pool is lent in pieces, and a NIC that refuses even those is left out") {
-  constexpr uint32_t kFrames = 32;  // in pieces of two
+  constexpr uint32_t kFrames = 32;  // The pool is registered in pieces of two frames.
   Served served{kFrames};
   const auto limit = of_card<void(int, size_t)>("fake_limit_regions");
   served.server.reset();

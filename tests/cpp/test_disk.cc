@@ -1,4 +1,4 @@
-// What every lower tier must do; and the SSD tier (disk/) on disks that work, fail and hang.
+// Tests the contract of every tier below DRAM, and the SSD tier on healthy, failing and hung disks.
 #include <doctest/doctest.h>
 #include <fcntl.h>
 #include <unistd.h>
@@ -15,7 +15,7 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kDiskBytes = uint64_t{16} << 20;  // 15 regions
+constexpr uint64_t kDiskBytes = uint64_t{16} << 20;  // A disk of this size has 15 regions.
 constexpr uint64_t kLength = 60'000;
 
 bool wait_until(const std::function<bool()>& holds) {
@@ -24,7 +24,7 @@ bool wait_until(const std::function<bool()>& holds) {
   return holds();
 }
 
-// A node of two frames over a lower tier.
+// Tiers is a node with two frames of DRAM and a lower tier.
 struct Tiers {
   explicit Tiers(std::unique_ptr<Disks> ssd) : Tiers(std::make_unique<SsdTier>(std::move(ssd))) {}
   explicit Tiers(std::unique_ptr<Tier> tier) {
@@ -56,7 +56,7 @@ struct Tiers {
     for (uint32_t number = first; number < end; ++number) held += get(number) == Status::kOk;
     return held;
   }
-  bool demoted(uint32_t number) {  // It reads nothing.
+  bool demoted(uint32_t number) {  // Checks the block's tier without reading or promoting it.
     const Blocks& blocks = node->blocks();
     const BlockKey key = key_of(number);
     return blocks.tier_index.find_demoted(blocks.stripes.name(key, store->session().space()))
@@ -68,7 +68,7 @@ struct Tiers {
   Disks::Restored restore(const JournalTable& journal) {
     SsdTier& tier = *node->ssd_tier();
     const Disks::Restoring plan = tier.begin_restore(node->blocks(), {journal})[0];
-    std::array<RegionLines, 2> halves;  // Each has a thread.
+    std::array<RegionLines, 2> halves;  // Each half is restored by its own thread.
     for (const auto& [key, value] : journal) {
       if (plan.journal && (key[0] == 'r' || key[0] == 'u' || key[0] == 'x'))
         halves[region_in(key) / plan.step % 2][key] = value;
@@ -87,7 +87,7 @@ struct Tiers {
   std::unique_ptr<LocalTransport> store;
 };
 
-// Runs a test on each kind of tier, after puts that have demoted block 0 and left block 199 in DRAM.
+// Runs a test on each kind of tier, with block 0 already demoted and block 199 still in DRAM.
 void on_every_tier(const std::function<void(Tiers&)>& test) {
   const DiskFolder folder;
   std::unique_ptr<Tier> tier;
@@ -118,7 +118,7 @@ void reads_and_writes(std::unique_ptr<DiskQueue> queue) {
   const std::string path = folder.path / "file";
   const int file = open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0600);
   REQUIRE(file >= 0);
-  constexpr size_t kCount = 5000;  // more than a ring has room for
+  constexpr size_t kCount = 5000;  // This many requests overflow an io_uring queue.
   const DiskMemory written(kCount * kDiskAlign);
   const DiskMemory read(kCount * kDiskAlign);
   fill_payload(written.bytes(), 1, 1);
@@ -143,8 +143,8 @@ void reads_and_writes(std::unique_ptr<DiskQueue> queue) {
   CHECK(std::ranges::equal(written.bytes(), read.bytes()));
   REQUIRE(ftruncate(file, kDiskAlign * 3 + 100) == 0);
   all(read, false);
-  CHECK(errors == kCount - 3);  // a part of a page is no page
-  queue.reset();                // waits for what is in flight
+  CHECK(errors == kCount - 3);  // A short read of the truncated page is an error too.
+  queue.reset();                // The destructor waits for requests in flight.
   close(file);
 }
 
@@ -162,7 +162,7 @@ TEST_CASE("a tier keeps what DRAM evicts, and evicts its oldest blocks") {
     CHECK(tiers.count(0, 200) == 200);
     for (uint32_t number = 200; number < 1000; ++number) {
       REQUIRE(tiers.put(number) == Status::kOk);
-      REQUIRE(tiers.get(number) == Status::kOk);  // seen twice
+      REQUIRE(tiers.get(number) == Status::kOk);  // The get marks the block as reused.
     }
     CHECK(tiers.count(0, 100) < 20);
     CHECK(tiers.count(800, 1000) == 200);
@@ -224,7 +224,7 @@ TEST_CASE("a removal and a clear reach a tier's blocks") {
   on_every_tier([](Tiers& tiers) {
     std::map<uint32_t, TierKind> view;
     follow_changes(tiers.node->blocks(), &view);
-    REQUIRE(tiers.get(1) == Status::kOk);  // It is in both tiers now.
+    REQUIRE(tiers.get(1) == Status::kOk);  // The get leaves block 1 in both tiers.
     CHECK_FALSE(tiers.demoted(1));
     CHECK(tiers.store->apply(KeyOperation::kRemove, keys_of(0, 2)) == 2);
     CHECK(tiers.count(0, 3) == 1);
@@ -246,11 +246,11 @@ TEST_CASE("a disk that cannot be written is left alone until it can") {
   faults->writes_fail = true;
   for (uint32_t number = 1000; number < 1200; ++number) REQUIRE(tiers.put(number) == Status::kOk);
   REQUIRE(wait_until([&] { return !ssd.on(); }));
-  CHECK(tiers.count(1150, 1200) > 0);  // memory goes on
+  CHECK(tiers.count(1150, 1200) > 0);  // DRAM keeps serving while the SSD is offline.
   CHECK(tiers.node->audit() == "");
   faults->writes_fail = false;
   REQUIRE(wait_until([&] { return ssd.on(); }));
-  CHECK(tiers.count(0, 100) == 100);  // what it had is there again
+  CHECK(tiers.count(0, 100) == 100);  // The SSD's earlier blocks are readable again.
   CHECK(tiers.node->audit() == "");
 }
 
@@ -321,7 +321,8 @@ TEST_CASE("a disk that is behind holds up no put: blocks go unwritten") {
   Tiers tiers(open_disks(folder, kDiskBytes, false, std::move(queue)));
   REQUIRE(tiers.node->settle(kNever));
   faults->hangs = true;
-  for (uint32_t number = 0; number < 125; ++number)  // more than memory and three regions hold
+  // These blocks exceed the capacity of DRAM plus three SSD regions.
+  for (uint32_t number = 0; number < 125; ++number)
     CHECK(tiers.put(number, 2'000 * kMillisecond) == Status::kOk);
   CHECK(tiers.node->ssd()->usage().passed_over > 0);
   disk.go_on();
@@ -341,7 +342,7 @@ TEST_CASE("a disk that hangs costs a call its time, then nothing") {
   const CallLimits soon{began + 200 * kMillisecond};
   CHECK(tiers.store->get(keys_of(0, 1), Tiers::memory(bytes), {}, soon).statuses[0] ==
         Status::kMiss);
-  CHECK(ssd.on());  // The call has not waited until the disk was given up.
+  CHECK(ssd.on());  // The get returned before the hung disk was taken offline.
   REQUIRE(wait_until([&] { return tiers.get(0) == Status::kMiss && !ssd.on(); }));
   CHECK(tiers.store->get(keys_of(1, 1), Tiers::memory(bytes), {}, {kNever}).statuses[0] ==
         Status::kMiss);
@@ -444,7 +445,8 @@ TEST_CASE("the journal names no region that could not be made durable") {
   const DiskFolder folder;
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   Regions& disk = tiers.node->ssd()->disk(0);
-  const int swallows = open("/dev/null", O_WRONLY | O_CLOEXEC);  // It refuses only fdatasync.
+  // /dev/null accepts writes but fails fdatasync.
+  const int swallows = open("/dev/null", O_WRONLY | O_CLOEXEC);
   REQUIRE(dup2(swallows, disk.file().descriptor()) >= 0);
   close(swallows);
   for (uint32_t number = 0; number < 150; ++number) REQUIRE(tiers.put(number) == Status::kOk);
@@ -463,14 +465,14 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
   Tiers tiers(open_disks(folder, kDiskBytes, false, nullptr, true));
   Disks& ssd = *tiers.node->ssd();
   tiers.restore({});
-  uint64_t forgotten = 0;  // by the journal's change of this number
+  uint64_t forgotten = 0;  // This will be the number of the journal batch that reuses region 0.
   ptrdiff_t tables = 0;
-  // Further puts would each wait for the full disk.
+  // Stop at the first reuse of a region, because further puts would wait for the full disk.
   for (uint32_t number = 0; forgotten == 0; ++number) {
     REQUIRE(number < 400);
     tiers.put(number);
     const Regions::JournalBatch news = ssd.disk(0).next_batch(monotonic_now());
-    // Only its reuse changes the table of the first region a second time.
+    // The first region's table changes a second time only when the region is reused.
     tables += std::ranges::count(news.changes, journal_key('r', 0), &JournalChange::key);
     if (tables > 1) forgotten = news.number;
   }
@@ -480,7 +482,8 @@ TEST_CASE("no block leaves the disk before the journal has forgotten its region"
     return held;
   };
   CHECK(on_disk(20) == 20);
-  CHECK(tiers.store->apply(KeyOperation::kTouch, keys_of(5, 1)) == 1);  // That spares it even now.
+  // A touch saves the block even though its eviction is already being journaled.
+  CHECK(tiers.store->apply(KeyOperation::kTouch, keys_of(5, 1)) == 1);
   ssd.disk(0).journaled(forgotten);
   CHECK(wait_until([&] { return on_disk(10) == 1; }));
   CHECK(tiers.demoted(5));

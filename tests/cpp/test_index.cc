@@ -1,4 +1,4 @@
-// The index against a plain map of sets: reports, lives that end, prefixes by node.
+// Tests the master's index against a map of sets: reports, node restarts and prefix matches.
 #include <doctest/doctest.h>
 
 #include <algorithm>
@@ -21,7 +21,7 @@ void apply(Index& index, Incarnation incarnation, const std::vector<BlockEvent>&
   index.apply(events);
 }
 
-// A block's shards at three sizes, and a key that is no shard, are neighbours.
+// Consecutive keys are one block's shards at three world sizes, plus one invalid shard.
 constexpr Shard kShards[] = {{0, 4}, {1, 4}, {2, 4}, {3, 4}, {0, 2}, {1, 2}, {0, 1}, {9, 1}};
 BlockKey shard_of(uint32_t number) { return with_shard(key_of(number / 8), kShards[number % 8]); }
 
@@ -29,7 +29,8 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
   constexpr uint32_t kKeys = 400;
   std::vector<BlockKey> shards;
   while (shards.size() < kKeys) shards.push_back(shard_of(static_cast<uint32_t>(shards.size())));
-  constexpr NodeNumber kNodes = 7;  // so that some keys have more replicas than stand in line
+  // With seven nodes, some keys have more replicas than an index entry stores inline.
+  constexpr NodeNumber kNodes = 7;
   std::mt19937_64 random(3);
   Index index(random());
   std::map<NodeNumber, Incarnation> lives;
@@ -41,10 +42,10 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       lives[node] = index.begin(node);
     } else if (dice < 2) {
       index.strike_off(node);
-      apply(index, lives[node], {{key_of(1)}});  // too late
+      apply(index, lives[node], {{key_of(1)}});  // The index must ignore this late report.
       lives.erase(node);
       held.erase(node);
-    } else if (dice < 6) {  // a new snapshot beside the old, which then ends
+    } else if (dice < 6) {  // The node resyncs: a new snapshot is built, and replaces the old one.
       const Incarnation fresh = index.begin(node);
       std::vector<BlockEvent> events;
       for (const auto& [key, tier] : held[node]) events.push_back({shards[key], tier});
@@ -98,7 +99,8 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
     }
   }
   for (NodeNumber node = 0; node < kNodes; ++node) index.strike_off(node);
-  for (int rounds = 0; rounds < 2;) rounds += index.sweep() ? 1 : 0;  // the first began half-way
+  // Two passes are needed, because the first may start in the middle of the index.
+  for (int rounds = 0; rounds < 2;) rounds += index.sweep() ? 1 : 0;
   CHECK(index.usage().keys == 0);
 }
 
@@ -111,7 +113,7 @@ TEST_CASE("a prefix is matched node by node, the longest first") {
   };
   holds(4, 0, 3);
   holds(5, 0, 9);
-  holds(6, 1, 9);  // without the first
+  holds(6, 1, 9);  // Node 6 lacks the first block.
   holds(5, 12, 2);
   const auto runs = index.match(keys_of(0, 14));
   REQUIRE(runs.size() == 2);

@@ -1,4 +1,4 @@
-// The gather/scatter kernel's indexing, against the CPU's own walk through strided memory.
+// Tests the gather/scatter kernel's indexing against the CPU's traversal of strided memory.
 #include <numeric>
 #include <random>
 
@@ -10,7 +10,8 @@ namespace {
 
 constexpr uint64_t kRunRoom = 64 << 10;
 
-// Up to six dimensions in any order, with gaps, some of them backwards. It ends below `kRunRoom`.
+// Returns a random layout that fits in `kRunRoom`. It has up to six dimensions in any order, with
+// gaps and negative strides.
 StridedRun random_run(std::mt19937_64& random, uintptr_t base, int64_t item) {
   std::vector<int64_t> shape(random() % 7), strides(shape.size());
   std::vector<size_t> order(shape.size());

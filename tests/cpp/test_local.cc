@@ -1,4 +1,4 @@
-// put and get of the embedded store beside others who want the same room.
+// Tests the embedded store's put and get while several callers compete for space.
 #include <doctest/doctest.h>
 
 #include <atomic>
@@ -29,10 +29,10 @@ std::shared_ptr<Node> open_node(Nanos lease = 30'000 * kMillisecond, uint32_t fr
   return node;
 }
 
-// A deadline for one call. Under a sanitizer, a whole test may take longer than this.
+// Returns a new deadline for each call, because a whole test may take longer under a sanitizer.
 CallLimits a_minute() { return {monotonic_now() + 60'000 * kMillisecond, nullptr, true}; }
 
-// Blocks of one frame each, all of the same bytes.
+// A Chain consists of identical blocks that each fill one frame.
 struct Chain {
   Chain(uint32_t first, uint32_t count)
       : keys(keys_of(first, count)),
@@ -78,7 +78,7 @@ TEST_CASE("two puts that each hold half of the pool do not wait for one another"
   const auto view = first.lookup(held.keys, 0, true);
   REQUIRE(first.session().make_view(*view));
 
-  // Each wants six frames and finds four.
+  // Each of the two puts needs six frames, but gets only four at first.
   const Chain a(100, 6);
   const Chain b(200, 6);
   const auto grants_a = first.reserve(a.request(first), limits);
@@ -100,8 +100,9 @@ TEST_CASE("two puts that each hold half of the pool do not wait for one another"
   std::thread other([&] { finish(second, *grants_b, b); });
   finish(first, *grants_a, a);
   other.join();
-  CHECK(monotonic_now() - began < 30'000 * kMillisecond);  // neither waited for its deadline
-  // The one that gave up kept its leading run until the other took from its end.
+  // Neither put may have waited until its deadline.
+  CHECK(monotonic_now() - began < 30'000 * kMillisecond);
+  // One put gave up and committed its prefix, from whose end the other put then evicted.
   const auto smaller = std::min(granted(*grants_a), granted(*grants_b));
   const auto larger = std::max(granted(*grants_a), granted(*grants_b));
   CHECK(smaller == 4);
@@ -176,7 +177,7 @@ TEST_CASE("what is held all the time is never missed while the index grows and s
   uint64_t missed = 0;
   uint64_t invented = 0;
   for (int round = 0; round < 10; ++round) {
-    const auto node = open_node();  // its index is small, and grows
+    const auto node = open_node();  // A new node's hash index is small, so the puts make it grow.
     LocalTransport store(node, "space", kFrameBytes);
     const auto put = [&](uint32_t first, uint32_t count) {
       const std::vector<BlockKey> keys = keys_of(first, count);
@@ -208,7 +209,8 @@ TEST_CASE("what is held all the time is never missed while the index grows and s
 TEST_CASE("an audit reports a slot that is lost but not one that is on its way") {
   const auto node = open_node();
   bool agreed = false;
-  for (int attempt = 0; attempt < 100 && !agreed; ++attempt) {  // the worker may be too late
+  // Retry, because the worker thread may be scheduled too late.
+  for (int attempt = 0; attempt < 100 && !agreed; ++attempt) {
     const auto taken = node->pool().take(4096);
     REQUIRE(taken.has_value());
     CHECK(node->audit() != "");

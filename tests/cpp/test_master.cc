@@ -1,4 +1,4 @@
-// What a master answers, without sockets: who its members are, who may report, and when its answers are whole.
+// Tests the master without sockets: membership, who may report, and when the index is complete.
 #include <doctest/doctest.h>
 
 #include "master/service.h"
@@ -180,7 +180,7 @@ TEST_CASE("a node reports for itself alone, and its answers count once all have 
 
 TEST_CASE("a stripe told anew replaces the old one in one step") {
   Master master(1, {}, 0);
-  CHECK_FALSE(master.settled(0));  // nobody had time to join
+  CHECK_FALSE(master.settled(0));  // No node has had time to join yet.
   join(master, 7, "a");
   const uint64_t version = master.map_version(kLater);
   BlockKey first, second;
@@ -196,7 +196,8 @@ TEST_CASE("a stripe told anew replaces the old one in one step") {
   CHECK(master.settled(kLater));
   CHECK(master.map_version(kLater) != version);
   take(master, 1, {0, false, false, {{first}}});
-  take(master, 1, {0, true, false, {{second}}});  // more of it is to come
+  // The stripe's resync has begun, but is not complete.
+  take(master, 1, {0, true, false, {{second}}});
   CHECK(held(first));
   take(master, 1, {0, false, true, {}});
   CHECK_FALSE(held(first));
@@ -204,7 +205,7 @@ TEST_CASE("a stripe told anew replaces the old one in one step") {
   join(master, 8, "b");
   CHECK_FALSE(master.settled(kLater));
   master.on_counts(1, {}, kLater);
-  master.tick(kLater);  // Nobody waits for the silent.
+  master.tick(kLater);  // The master does not wait for silent nodes.
   CHECK(master.settled(kLater));
   master.forget(1);
   CHECK_FALSE(held(second));
@@ -242,13 +243,13 @@ TEST_CASE("the newest version of a namespace is everybody's") {
   const std::string name(32, 'n');
   CHECK(namespaces.list().empty());
   report(1, {{name, 1}});
-  report(2, {{name, 4}});  // cleared before this master started
+  report(2, {{name, 4}});  // The namespace was cleared before this master started.
   uint64_t seen = 0;
   REQUIRE(namespaces.changed_since(&seen).size() == 1);
   CHECK(namespaces.changed_since(&seen).empty());
   CHECK(namespaces.list().front().behind == std::vector{1U});
   CHECK(namespaces.clear(name, 0) == 5);
-  CHECK(namespaces.clear(name, 9) == 9);  // a client has met a node that was further
+  CHECK(namespaces.clear(name, 9) == 9);  // A client has seen a newer version on some node.
   CHECK(namespaces.changed_since(&seen).front().version == 9);
   report(1, {{name, 9}});
   Member second;
@@ -261,14 +262,14 @@ TEST_CASE("a follower hears every change, or that it must begin anew") {
   Master master(1, {}, 0);
   join(master, 7, "a");
   const auto follower = master.follow();
-  CHECK_FALSE(follower->take());  // it knows nothing yet
+  CHECK_FALSE(follower->take());  // A new follower has no snapshot to update yet.
   BlockKey key;
   key.bytes.fill(1);
   take(master, 1, {0, true, true, {{key}}});
   const auto changes = follower->take();
   REQUIRE(changes);
   CHECK(changes->front().events.front().key == key);
-  take(master, 1, {0, true, true, {}});  // told whole again: without it
+  take(master, 1, {0, true, true, {}});  // The node resyncs the stripe without the key.
   CHECK_FALSE(follower->take());
   master.forget(1);
   CHECK(follower->take()->front().gone);

@@ -1,4 +1,4 @@
-// The stored members, and the removals that they have missed.
+// Tests the stored member records, and the removals that absent members have missed.
 #include <doctest/doctest.h>
 
 #include "master/member_records.h"
@@ -45,7 +45,7 @@ TEST_CASE(
   REQUIRE(second.missed_by(2).size() == 1);
   second.on_applied(2, std::array{second.missed_by(2)[0]->name});
   for (int i = 0; i < 2; ++i) sync(second, stored);
-  CHECK(stored.size() == 2);  // These are the record and the roster's id.
+  CHECK(stored.size() == 2);  // Only the member record and the membership id remain.
 }
 
 TEST_CASE("an overflow costs only the member that has missed the most one namespace") {

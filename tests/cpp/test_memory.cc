@@ -1,4 +1,4 @@
-// The description of the caller's memory against a plain list of addresses.
+// Tests BlockMemory, which describes a caller's buffers, against a plain list of addresses.
 #include "memory/block_memory.h"
 #include "values/types.h"
 
@@ -29,7 +29,7 @@ struct Array {
   std::vector<int64_t> strides;
 };
 
-// Small, any order of axes, with gaps, repeats, broadcasts and steps backwards.
+// Returns a small array with any axis order, gaps, overlaps, broadcasts and negative strides.
 Array random_array(Random& random) {
   Array array;
   array.item_bytes = draw(random, 1, 4);
@@ -85,7 +85,7 @@ Sample random_block(Random& random, uintptr_t base) {
     sample.bytes.insert(sample.bytes.end(), bytes.begin(), bytes.end());
     base += draw(random, 0, 3) == 0 ? draw(random, 0, 60) : bytes.size();
   }
-  // Runs are relative to the block: move both, and mean the same.
+  // Runs are relative to the block's origin, so shifting both describes the same memory.
   const uintptr_t origin = draw(random, 0, 1) * 1000;
   for (StridedRun& run : runs) run.base -= origin;
   sample.memory = BlockMemory(origin, std::make_shared<const BlockMemory::Runs>(std::move(runs)));
@@ -119,7 +119,7 @@ BlockMemory one_run(uintptr_t base, uint64_t item_bytes, std::vector<int64_t> sh
                  BlockMemory::Runs{make_run(base, item_bytes, shape, strides)})};
 }
 
-constexpr uintptr_t kBase = 1 << 20;  // never dereferenced, but in the test of zero
+constexpr uintptr_t kBase = 1 << 20;  // This address is never dereferenced.
 
 }  // namespace
 
@@ -248,7 +248,7 @@ TEST_CASE("an empty run overlaps nothing") {
 }
 
 TEST_CASE("blocks woven into each other do not overlap") {
-  // A cache of shape (64 layers, 4096 pages, 4 KiB), a block being one page of every layer.
+  // The cache has the shape (64 layers, 4096 pages, 4 KiB), and a block is one page of every layer.
   std::vector<BlockMemory> pages;
   for (uintptr_t page = 0; page < 4096; ++page) {
     pages.push_back(one_run(kBase + page * 4096, 4096, {64}, {4096 * 4096}));
@@ -266,7 +266,7 @@ TEST_CASE("overlap of millions of pieces is found in bounded time") {
   const BlockMemory odd = one_run(kBase + 1, 1, {kMany}, {2});
   CHECK_FALSE(any_overlap(std::vector{even, odd}));
   CHECK(any_overlap(std::vector{even, odd, BlockMemory(kBase + kMany, 1)}));
-  // What one lane has to itself is skipped.
+  // The overlap check skips address ranges that only one strided sequence covers.
   const BlockMemory long_one = one_run(kBase, 1, {int64_t{1} << 40}, {2});
   const BlockMemory middle(kBase + (uintptr_t{1} << 39) + 1, 1);
   CHECK_FALSE(any_overlap(std::vector{long_one, middle}));
@@ -276,7 +276,7 @@ TEST_CASE("overlap of millions of pieces is found in bounded time") {
   CHECK_FALSE(any_overlap(std::vector{one_run(uintptr_t{1} << 41, 1, {int64_t{1} << 40}, {-1})}));
   CHECK(any_overlap(std::vector{one_run(kBase, 2, {1 << 20, 1 << 20}, {2, 2})}));
   CHECK(any_overlap(std::vector{one_run(kBase, 2, {1 << 20, 1 << 20}, {0, 2})}));
-  // Nothing proves this one in reasonable time: it counts as overlapping.
+  // This layout is too expensive to analyse, so it conservatively counts as overlapping.
   CHECK(any_overlap(std::vector{one_run(kBase, 1, {1 << 21, 1 << 21, 2}, {1 << 25, 18, 2000001})}));
 }
 
@@ -293,7 +293,7 @@ TEST_CASE("zero reaches every byte of a block and no other") {
 
 namespace {
 
-// Some bytes at a time, gathered and scattered, are the bytes the cursor visits.
+// Checks that gathering and scattering in small steps moves exactly the bytes the cursor visits.
 void check_gathered(Random& random, const BlockMemory& memory, std::span<const uint8_t> space) {
   std::vector<uint8_t> expected;
   MemoryCursor pieces(memory, 0);
@@ -309,7 +309,7 @@ void check_gathered(Random& random, const BlockMemory& memory, std::span<const u
                      found.begin() + static_cast<ptrdiff_t>(offset)));
   CHECK(found.back() == 0xee);
 
-  // Back into memory that was zeroed: all of it stands where it stood, and nothing beside it.
+  // Scattering into the zeroed block must restore its bytes, and change nothing around them.
   const std::vector<uint8_t> before(space.begin(), space.end());
   zero(memory);
   MemoryCursor to(memory, 0);
@@ -325,10 +325,11 @@ TEST_CASE("gathered and scattered bytes are those of the pieces") {
   std::vector<uint8_t> space(size_t{1} << 18);
   for (auto& byte : space) byte = static_cast<uint8_t>(random());
   const auto middle = reinterpret_cast<uintptr_t>(space.data()) + (size_t{1} << 17);
-  const uintptr_t base = middle / 64 * 64;  // whole cache lines are written in another way
+  // The base is aligned, because whole cache lines are written by a separate code path.
+  const uintptr_t base = middle / 64 * 64;
   for (int round = 0; round < 2000; ++round) {
     CAPTURE(round);
-    // Head, token, element of any item size, the axes in any order in memory: transposed, too.
+    // The (head, token, element) array gets a random item size and a random axis order in memory.
     const std::array<int64_t, 3> shape{static_cast<int64_t>(draw(random, 1, 3)),
                                        static_cast<int64_t>(draw(random, 1, 40)),
                                        static_cast<int64_t>(draw(random, 1, 40))};
@@ -357,7 +358,8 @@ TEST_CASE("random layouts stand on the host as on a device, byte for byte in the
       samples.push_back(random_block(random, 100'000 * i));
       blocks.push_back(samples.back().memory);
     }
-    auto* const host = reinterpret_cast<uint8_t*>(uintptr_t{1} << 40);  // nothing is read there
+    // The host address is never dereferenced.
+    auto* const host = reinterpret_cast<uint8_t*>(uintptr_t{1} << 40);
     const Packing packing(blocks, host);
     for (size_t i = 0; i < blocks.size(); ++i) {
       const uint64_t some = draw(random, 0, blocks[i].bytes());

@@ -1,5 +1,5 @@
-// The pinned pool, embedded and mapped from a node, on the fake GPU: who copies, and what holds while
-// a copy is in flight.
+// Tests transfers between the fake GPU and a pinned pool, embedded or mapped from a node. They
+// check which copy path is used, and what is guaranteed while a copy is in flight.
 #include <sys/mman.h>
 
 #include <future>
@@ -14,8 +14,8 @@
 namespace kvstore::on_gpu {
 namespace {
 
-constexpr uint32_t kFrames = 20;  // in two pins
-constexpr uint32_t kSome = 3;     // pages
+constexpr uint32_t kFrames = 20;  // A pool of this size is pinned in two chunks.
+constexpr uint32_t kSome = 3;     // Most tests transfer this many pages.
 
 struct Planted {
   explicit Planted(const char* fault) { fake_plant(fault); }
@@ -42,7 +42,7 @@ struct Pinned {
     store->use_gpu(*engine.device);
     until([&] { return has(store->gpu_path(), until_it_says); });
   }
-  // Saves and loads some pages, and returns what the GPU has done for it.
+  // Saves and loads `count` pages, and returns the fake GPU's counters for those transfers.
   FakeCounts round_trip(uint32_t count = kSome) {
     const std::vector<BlockKey> keys = keys_of(1, count);
     counted();
@@ -53,7 +53,7 @@ struct Pinned {
     store->apply(KeyOperation::kRemove, keys);
     return counted();
   }
-  // Stores the first page and wipes it. Its load stays in flight until the fault ends.
+  // Saves and wipes the first page, then starts a load that hangs until fake_plant() is reset.
   std::future<GetOutcome> load_in_flight() {
     pin();
     REQUIRE(all(engine.put(*store, keys_of(1, 1)).statuses, Status::kOk));
@@ -61,10 +61,11 @@ struct Pinned {
     fake_plant("copies wait");
     auto load =
         std::async(std::launch::async, [this] { return engine.get(*store, keys_of(1, 1)); });
-    until([] { return fake_waiters() == 1; });  // The CPU has found the checksums right.
+    // The load waits for the GPU only after the CPU has verified the checksums.
+    until([] { return fake_waiters() == 1; });
     return load;
   }
-  // Removes the block, and writes every slot that can be had.
+  // Removes the block, and overwrites every slot that can be allocated.
   void flood() {
     store->apply(KeyOperation::kRemove, keys_of(1, 1));
     LocalTransport other(served.node, "other", kPart);
@@ -125,16 +126,17 @@ TEST_CASE("a pool that cannot be pinned is staged, with a warning") {
   CHECK(warned_of("only 0 of the pool's 40 MiB are pinned"));
   CHECK(pinned.round_trip().registered_bytes == 0);
   fake_plant("");
-  if (std::string(fault) == "full") pinned.pin();  // It goes on once there is room.
+  if (std::string(fault) == "full") pinned.pin();  // Pinning resumes once GPU memory is free.
 }
 
 TEST_CASE("pinning and unpinning pause only beside a busy engine, and say when they have ended") {
   const Device& device = device_with();
   std::string error;
   REQUIRE_MESSAGE(device.prepare(&error), error);
-  const auto pool = Segment::create({64 * kFrameBytes}, &error);  // four chunks
+  // This pool is pinned in four chunks.
+  const auto pool = Segment::create({64 * kFrameBytes}, &error);
   const Planted slow("slow pins");
-  const auto milliseconds = [&] {  // of pinning and of unpinning
+  const auto milliseconds = [&] {  // Returns the logged durations of pinning and unpinning.
     take_notices();
     PoolPin pin;
     pin.start(device, {pool->data(), pool->bytes()}, [&] { return pool->bytes(); });
@@ -142,7 +144,8 @@ TEST_CASE("pinning and unpinning pause only beside a busy engine, and say when t
     pin.stop();
     std::vector<int> took;
     for (const Notice& notice : take_notices()) {
-      if (!has(notice.text, ": 128")) continue;  // An earlier test's pool ends in the background.
+      // Skip notices from an earlier test's pool, which is unpinned in the background.
+      if (!has(notice.text, ": 128")) continue;
       CHECK(has(notice.text,
                 took.empty() ? "pinning has ended: 128 of" : "unpinning has ended: 128"));
       took.push_back(std::stoi(notice.text.substr(notice.text.find("took ") + 5)));
@@ -183,14 +186,15 @@ TEST_CASE("a save pauses for loads, and one that keeps moving outlasts its idle 
   until([] { return fake_waiters() == 1; });
   traffic.loads = 1;
   fake_plant("");
-  until([&] { return traffic.last_progress.load() != 0; });  // Its first slice has ended.
+  // Wait until the save has finished its first slice.
+  until([&] { return traffic.last_progress.load() != 0; });
   CHECK(save.wait_for(std::chrono::milliseconds(200)) == std::future_status::timeout);
   CHECK(counted().launches >= 1);
   traffic.loads = 0;
   CHECK(all(save.get().statuses, Status::kOk));
   CHECK(counted().launches == 1);
 
-  limits.deadline = monotonic_now() - 1;  // Only the idle timeout is left.
+  limits.deadline = monotonic_now() - 1;  // With the deadline past, only the idle timeout applies.
   CHECK(all(pinned.engine.put(*pinned.store, keys_of(11, kSome), limits).statuses, Status::kOk));
   limits.yield_until = 0;
   CHECK(all(pinned.engine.get(*pinned.store, keys_of(11, kSome), limits).statuses, Status::kOk));
@@ -262,7 +266,7 @@ TEST_CASE("a damaged block does not stay on the GPU") {
   const GetOutcome outcome = pinned.engine.get(*pinned.store, keys_of(1, kSome));
   CHECK(pinned.engine.holds(0, 1));
   CHECK(pinned.engine.holds(2, 3));
-  if (outcome.statuses[1] == Status::kMiss) {  // The node's scrub has found it first.
+  if (outcome.statuses[1] == Status::kMiss) {  // The node's scrubber dropped the block first.
     CHECK(pinned.engine.holds(1, 100));
   } else {
     CHECK(outcome.statuses[1] == Status::kCorrupt);
@@ -328,7 +332,8 @@ TEST_CASE("batches that lose a copy leave the kernel and the pins on") {
   CHECK(counts.registered_bytes == 2 * kSome * kPageBytes);
 }
 
-// The pools have no memory. Each costs the fake GPU what one of 512 GiB may cost a real one.
+// The pools are unbacked address ranges. Each costs the fake GPU as much page-table memory as a 512
+// GiB pool may cost a real GPU.
 TEST_CASE("a GPU with 1 GiB free beside large pools keeps vLLM's reserve") {
   static constexpr uint64_t kGib = uint64_t{1} << 30, kLarge = 16 * kGib;
   const Device &usual = device_with(), &told = device_with("KVSTORE_GPU_PIN_BUDGET_MIB", "514");

@@ -1,4 +1,4 @@
-// Eviction plans: their verdicts, and what a node makes of them.
+// Tests the eviction hints that an eviction plan produces, and how a node applies them.
 #include "core.h"
 #include "master/eviction_planner.h"
 #include "values/chain.h"
@@ -7,13 +7,13 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kStart = 1'000'000 * kMillisecond;
-constexpr uint64_t kBlockBytes = 64 << 10;  // 32 of them fill a frame
+constexpr uint64_t kBlockBytes = 64 << 10;  // A frame holds 32 blocks of this size.
 
-// A full node with the blocks 0 to 31, which were put a millisecond apart.
+// PlannedNode is a full node with the blocks 0 to 31, which were put a millisecond apart.
 struct PlannedNode {
   PlannedNode() {
     for (uint32_t block = 0; block < 32; ++block) put(block);
-    // Their grace begins with the first of these commits, and ends with the second.
+    // The first of these commits starts the protection of new blocks, and the second ends it.
     for (int commit = 0; commit < 2; ++commit)
       core.blocks.planned.end_put({}, 0, core.space, kBlockBytes);
   }
@@ -107,7 +107,7 @@ TEST_CASE("a match counts by its shards, so that one cannot hold the master for 
 
 TEST_CASE("a prompt of several groups has all of a full one, and only the end of a window") {
   std::vector<wire::Group> groups(3, {.sizes = {1}});
-  groups[1].mask.bytes[1] = 1;  // Its keys are those of the blocks from 256 on.
+  groups[1].mask.bytes[1] = 1;  // This mask maps the group's keys to block numbers from 256 on.
   groups[1].step = 2;
   groups[2].mask.bytes[1] = 2;
   groups[2].window = 2;
@@ -117,7 +117,7 @@ TEST_CASE("a prompt of several groups has all of a full one, and only the end of
   CHECK(numbers == std::vector<uint32_t>{0, 1, 257, 2, 3, 259, 515, 516, 4});
 }
 
-// It holds what it is given, and keeps the last verdict on each block.
+// FakeStore holds a given set of blocks, and records the latest eviction hint for each.
 struct FakeStore : Plan::Store {
   bool holds(const BlockKey& key) override { return held.contains(number_of(key)); }
   std::vector<bool> classify(std::span<const BlockKey> keys, bool wanted) override {

@@ -1,5 +1,5 @@
-// The order of eviction: by stamp, whatever the order of calls; and a random run against a sorted
-// map.
+// Tests that eviction follows last-access times regardless of call order, and compares random runs
+// with a sorted map.
 #include "policy/policy.h"
 
 #include <doctest/doctest.h>
@@ -40,7 +40,7 @@ struct LruPolicy {
   Policy policy{rule};
 };
 
-// Ids of a class from the oldest to the newest, by evicting them all.
+// Evicts all blocks of a size class, and returns their ids from oldest to newest.
 std::vector<uint32_t> drain(LruPolicy& policy, SizeClass size_class = kClass) {
   std::vector<uint32_t> order;
   while (const auto id = policy.victim(size_class)) {
@@ -74,7 +74,7 @@ TEST_CASE("the order of eviction is by stamp under any order of insertion") {
 TEST_CASE("chains that arrive side by side are ordered by batch, then from tail to head") {
   LruPolicy policy;
   constexpr uint32_t kDepth = 50;
-  // Three batches, block by block in turn: ids say batch and depth.
+  // Three batches are inserted interleaved. Each id encodes its batch and depth.
   for (uint32_t depth = 0; depth < kDepth; ++depth) {
     for (const uint32_t batch : {2U, 0U, 1U}) {
       policy.insert(batch * kDepth + depth, kClass, make_stamp(batch + 1, depth));
@@ -118,11 +118,11 @@ TEST_CASE("lru agrees with a sorted map") {
     std::mt19937_64 random(seed);
     LruPolicy policy;
     std::map<uint32_t, std::pair<SizeClass, Stamp>> held;
-    std::set<std::pair<Stamp, uint32_t>> ordered[2];  // by class
+    std::set<std::pair<Stamp, uint32_t>> ordered[2];  // Each size class has its own order.
     uint64_t batch = 1;
     for (int step = 0; step < 3000; ++step) {
       const auto id = static_cast<uint32_t>(random() % 60);
-      // Batches run side by side, and a block that was held long comes back with an old stamp.
+      // Access times arrive out of order, as with concurrent batches and long-held leases.
       batch += random() % 3 == 0 ? 1 : 0;
       const uint64_t back = random() % 10 == 0 ? random() % 40 : random() % 3;
       const Stamp stamp = make_stamp(batch - std::min(batch, back), random() % 5);
@@ -168,7 +168,7 @@ TEST_CASE("lru agrees with a sorted map") {
 
 // ---- every policy ------------------------------------------------------------------------------
 
-// Chats that go on, the later the less likely, behind a few prompts that they share.
+// Generates chats that share a few system prompts. Older chats are less likely to continue.
 class Chats {
  public:
   const std::vector<uint32_t>& next() {
@@ -228,7 +228,8 @@ TEST_CASE("a table evicts as the cache of studies does, by every policy") {
       used += keys.size();
       hits += held;
       hits_of_cache += wanted.hits;
-      // A node has other entries and another clock, so only this policy's sums agree.
+      // The node's entries and clock differ from the model's, so for the adaptive policy only the
+      // total hit counts are compared.
       if (policy == PolicyKind::kAdaptive) continue;
       REQUIRE(wanted.hits == held);
       std::vector<uint64_t> evicted;
@@ -248,7 +249,7 @@ TEST_CASE("what comes back soon after it went outlives what came once") {
   PolicyCache cache(PolicyKind::kTwoQueues, 4);
   const auto use = [&](uint64_t name) { return cache.use(std::vector{name}).hits > 0; };
   for (uint64_t name = 1; name <= 5; ++name) use(name);
-  CHECK_FALSE(use(1));  // it had just gone
+  CHECK_FALSE(use(1));  // Block 1 has just been evicted.
   for (uint64_t name = 10; name < 100; ++name) use(name);
   CHECK(use(1));
 }

@@ -1,5 +1,5 @@
-// Slots in a segment: shapes, kept shapes and how they are broken, what a failed allocation leaves
-// behind, and a random run against a list of byte ranges.
+// Tests the slot allocator: slot sizes, reuse and splitting of freed slots, cleanup after a failed
+// allocation, and random runs against a list of byte ranges.
 #include "memory/pool.h"
 
 #include <doctest/doctest.h>
@@ -38,7 +38,7 @@ uint64_t bytes_of(const Extents& extents) {
   return bytes;
 }
 
-// Log-uniform, so that every class comes up.
+// Returns a log-uniform size, so that every size class occurs.
 uint64_t draw_bytes(std::mt19937_64& random, uint64_t most) {
   const double exponent =
       std::uniform_real_distribution<double>(0, std::log2(static_cast<double>(most)))(random);
@@ -60,7 +60,7 @@ TEST_CASE("a block's shape has room for it and wastes little") {
     const Shape shape = shape_of(bytes);
     CAPTURE(bytes);
     REQUIRE(shape_bytes(shape) >= bytes);
-    // A ninth between two classes, and what aligning small cells costs; of large ones a cell.
+    // A small slot wastes at most a ninth plus alignment, and a large slot less than one cell.
     const uint64_t waste = shape_bytes(shape) - bytes;
     if (shape.size_class == kLargeClass) {
       REQUIRE(waste < cell_bytes(kLargeClass));
@@ -95,7 +95,7 @@ TEST_CASE("frames hold large blocks of one size without gaps") {
 TEST_CASE("extents cover a block in order") {
   SmallPool small(8);
   const uint64_t length = 3 * kFrameBytes + 5000;
-  small.take(200 * kKiB);  // the rest of its frame has room for what is over
+  small.take(200 * kKiB);  // This leaves a partly used frame for the next block's remainder.
   const SlotId slot = small.take(length);
   const auto extents = small.pool.extents(slot, length);
   REQUIRE(extents.size() == 2);
@@ -156,7 +156,7 @@ TEST_CASE("a freed slot keeps its shape for the next block of its size") {
     const SlotId slot = small.take(bytes);
     const auto before = small.pool.extents(slot, bytes);
     small.pool.free(slot);
-    // Another size that needs no more room leaves it alone.
+    // Allocating another size leaves the freed slot intact while there is other free space.
     small.take(700 * kKiB);
     const SlotId again = small.take(bytes);
     CHECK(again == slot);
@@ -176,11 +176,11 @@ TEST_CASE("kept shapes are broken when another size needs the room") {
     CHECK(small.pool.usage().taken_bytes == 0);
     return count;
   };
-  // Each size gets the whole pool after each other one, whatever shapes they left.
+  // Every block size can use the whole pool, regardless of the sizes that were freed before.
   for (int round = 0; round < 3; ++round) {
     CHECK(fill_and_free(1000) == 4 * cells_per_frame(shape_of(1000).size_class));
     CHECK(fill_and_free(4 * kFrameBytes) == 1);
-    CHECK(fill_and_free(kFrameBytes + 10) == 3);  // what is over shares the fourth frame
+    CHECK(fill_and_free(kFrameBytes + 10) == 3);  // The three remainders share the fourth frame.
     CHECK(fill_and_free(700 * kKiB) == 11);
     CHECK(fill_and_free(3 * kFrameBytes) == 1);
     CHECK(fill_and_free(kFrameBytes) == 4);
@@ -206,7 +206,8 @@ TEST_CASE("an allocation that fails part way gives everything back") {
     for (uint32_t room = 0; room <= kExtents; ++room) {
       CAPTURE(room);
       CAPTURE(with_tail);
-      // Every second frame is taken, so that no two free ones are neighbours; one more for tails.
+      // Every second frame stays taken, so that no free frames are adjacent. One extra frame holds
+      // the remainders of blocks.
       SmallPool small(2 * kExtents + 1);
       std::vector<SlotId> taken;
       for (uint32_t i = 0; i <= 2 * kExtents; ++i) taken.push_back(small.take(kFrameBytes));
@@ -214,7 +215,7 @@ TEST_CASE("an allocation that fails part way gives everything back") {
       SlotId tail = kNoSlot;
       if (with_tail) {
         small.pool.free(taken[2 * kExtents]);
-        tail = small.take(200 * kKiB);  // cuts that frame
+        tail = small.take(200 * kKiB);  // This splits the freed frame into cells.
       }
       for (uint32_t i = 0; i < room; ++i) small.pool.free(taken[2 * i]);
       const PoolUsage before = small.pool.usage();
@@ -275,7 +276,7 @@ struct Range {
   uint64_t end;
 };
 
-// What the pool promises, from the list of live blocks alone.
+// NaivePool models the pool's guarantees using only the list of live blocks.
 struct NaivePool {
   struct Live {
     SlotId slot;
@@ -294,7 +295,7 @@ struct NaivePool {
     }
     return false;
   }
-  // Frames no live block has a byte in: any size may have them.
+  // Counts the frames that no live block touches, which must be available to any block size.
   uint32_t unused_frames(uint32_t num_frames) const {
     std::vector<bool> used(num_frames);
     for (const Live& block : live) {
@@ -308,7 +309,7 @@ struct NaivePool {
   }
 };
 
-// One random step; frees about as often as it takes. True if take() was asked and refused.
+// Randomly allocates or frees one slot, each about equally often.
 template <class Check>
 void random_step(SmallPool& small, NaivePool& naive, std::mt19937_64& random, Check&& check) {
   const bool shrinking = random() % 12 < naive.live.size();
@@ -318,7 +319,7 @@ void random_step(SmallPool& small, NaivePool& naive, std::mt19937_64& random, Ch
     naive.live.pop_back();
     return;
   }
-  // A handful of sizes comes back again and again, as namespaces do.
+  // A few sizes recur often, like the block sizes of real namespaces.
   static constexpr uint64_t kSizes[] = {
       40, 3000, 300 * kKiB, kMiB, kFrameBytes, 3 * kMiB + 5, 2 * kFrameBytes + 3000};
   const uint64_t bytes =

@@ -1,4 +1,4 @@
-// What a node answers, without sockets: whole puts and gets, and what no client should send.
+// Tests a node's request handling without sockets: complete puts and gets, and invalid requests.
 #include "server/requests.h"
 
 #include <doctest/doctest.h>
@@ -43,7 +43,7 @@ struct Peer {
     context = {std::make_shared<LocalTransport>(node, "space", kPart), false, 100};
   }
 
-  // The reply to a request and the payload behind it; `step` bytes of ours come at a time.
+  // Serves a request, delivering its payload `step` bytes at a time, and returns the reply.
   Reply ask(const Asked& asked, const Bytes& payload = {}, size_t step = 1 << 20) {
     Outcome outcome = serve(context, asked.header, asked.body, monotonic_now());
     if (outcome.sink) {
@@ -102,7 +102,7 @@ TEST_CASE("a put in steps, read back in one message and under a lease") {
   const std::vector<uint64_t> lengths{5, kPart, 3 * kPart + 1, kFrameBytes + 70'000};
   const auto granted = peer.ask<wire::Granted>(peer.reservation(1, lengths));
   REQUIRE(granted.statuses == std::vector<Status>(4, Status::kOk));
-  CHECK(granted.slots[0].extents.empty());  // this client maps nothing
+  CHECK(granted.slots[0].extents.empty());  // A client without shared memory gets no extents.
   Bytes all;
   wire::Commit commit;
   commit.attempt = granted.attempt;
@@ -119,7 +119,7 @@ TEST_CASE("a put in steps, read back in one message and under a lease") {
   CHECK(peer.ask<wire::Written>(write, all, wire::Type::kWrite, 1000).status == Status::kOk);
   const auto done = peer.ask<wire::PutDone>(commit);
   CHECK(done.statuses == std::vector<Status>(4, Status::kOk));
-  CHECK_FALSE(peer.ask<wire::PutDone>(commit).known);  // once
+  CHECK_FALSE(peer.ask<wire::PutDone>(commit).known);  // A put can be committed only once.
 
   wire::Get get;
   get.keys = keys_of(1, 5);
@@ -171,7 +171,7 @@ TEST_CASE("an inline put is one message, and what is held already is passed over
   const auto first = peer.ask<wire::PutDone>(message, all, wire::Type::kPut, 33);
   CHECK(first.statuses == std::vector<Status>(3, Status::kOk));
   message.keys[1] = key_of(50);
-  message.parts[1][1] ^= 1;  // damaged on its way
+  message.parts[1][1] ^= 1;  // A wrong checksum simulates corruption in transit.
   const auto second = peer.ask<wire::PutDone>(message, all, wire::Type::kPut);
   CHECK(second.statuses == std::vector{Status::kExists, Status::kCorrupt, Status::kExists});
   CHECK(peer.ask<wire::Held>(wire::Exists{{key_of(1), key_of(50), key_of(3)}}).held ==
@@ -192,7 +192,7 @@ TEST_CASE("a commit without its checksums is not taken on trust") {
   wire::Commit commit;
   commit.attempt = granted.attempt;
   commit.end = 2;
-  commit.parts = {checksums(Bytes(kPart, 7), kPart)};  // none for the second
+  commit.parts = {checksums(Bytes(kPart, 7), kPart)};  // The second block gets no checksums.
   const auto done = peer.ask<wire::PutDone>(commit);
   CHECK(done.statuses == std::vector{Status::kOk, Status::kCorrupt});
   CHECK(peer.node->pool().usage().slots == 1);
@@ -232,13 +232,13 @@ TEST_CASE("what no client should send is refused and leaves nothing behind") {
   none.skip = 7;
   CHECK(peer.refuses(ask_with(none, 0, Type::kReserve)));
   none = peer.reservation(1, {5});
-  CHECK(peer.refuses(ask_with(none, 5, Type::kPut)));      // without checksums
-  CHECK(peer.refuses(ask_with(none, 5, Type::kReserve)));  // a payload where none belongs
+  CHECK(peer.refuses(ask_with(none, 5, Type::kPut)));      // This Put lacks checksums.
+  CHECK(peer.refuses(ask_with(none, 5, Type::kReserve)));  // A Reserve must have no payload.
   CHECK(peer.refuses(ask_with(wire::Match{keys_of(1, 2), 3, 1}, 0, Type::kMatch)));
   CHECK(peer.refuses(ask_with(wire::Match{keys_of(1, 2), 0, 0}, 0, Type::kMatch)));
   CHECK(peer.refuses(ask_with(wire::Get{keys_of(1, 2), {5}}, 0, Type::kGet)));
   CHECK(peer.refuses(ask_with(wire::Apply{9, {}}, 0, Type::kApply)));
-  CHECK(peer.refuses(ask_with(wire::Held{}, 0, Type::kHeld)));  // a reply is no request
+  CHECK(peer.refuses(ask_with(wire::Held{}, 0, Type::kHeld)));  // Held is a reply, not a request.
   const auto granted = peer.ask<wire::Granted>(peer.reservation(1, {kPart, 2 * kPart}));
   wire::Write write;
   write.attempt = granted.attempt;
@@ -310,7 +310,7 @@ TEST_CASE("random messages leave a sound node") {
     }
     if (outcome.reply && outcome.reply->type == wire::Type::kRefusal) ++refused;
     if (outcome.reply && outcome.reply->sent) outcome.reply->sent();
-    if (round % 500 == 0) {  // the client goes away, with whatever it held
+    if (round % 500 == 0) {  // The client disconnects without releasing its grants and leases.
       peer.context.store->end();
       REQUIRE(peer.node->audit() == "");
       peer.context.store = std::make_shared<LocalTransport>(peer.node, "space", kPart);

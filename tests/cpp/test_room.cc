@@ -1,5 +1,5 @@
-// Who holds memory and who gets it: random pins, leases and removals against a naive model, and
-// churn of mixed sizes against a count of the frames that could be evicted.
+// Tests when memory can be reclaimed. Random pins, leases and removals are compared with a naive
+// model, and puts of mixed sizes with a count of the evictable frames.
 #include <doctest/doctest.h>
 
 #include <algorithm>
@@ -15,19 +15,19 @@ using namespace kvstore;
 namespace {
 
 constexpr uint64_t kBlock = 300 << 10;
-constexpr uint32_t kCells = 6;  // of that size in a frame
+constexpr uint32_t kCells = 6;  // A frame holds this many blocks of size kBlock.
 constexpr uint32_t kKeys = 9;
 
-// Blocks of one size in one frame, as plainly as it can be said.
+// Model is a naive reference for one frame of equal-sized blocks.
 struct Model {
   struct Block {
     uint32_t key;
     uint32_t leases = 0;
     uint32_t pins = 0;
-    bool gone = false;  // its key no longer names it
+    bool gone = false;  // A removed block is marked as gone until its leases end.
     bool busy() const { return leases > 0 || pins > 0; }
   };
-  std::list<Block> blocks;  // the oldest first
+  std::list<Block> blocks;  // Blocks are ordered from oldest to newest.
 
   std::list<Block>::iterator find(uint32_t key) {
     return std::ranges::find_if(blocks, [&](const Block& b) { return b.key == key && !b.gone; });
@@ -38,7 +38,7 @@ struct Model {
     blocks.splice(blocks.end(), blocks, at);
     return true;
   }
-  // Freed exactly when no lease is left and the key is gone.
+  // Frees the block if it has been removed and has no lease left.
   void settle(std::list<Block>::iterator at) {
     if (at->gone && at->leases == 0) blocks.erase(at);
   }
@@ -146,7 +146,7 @@ TEST_CASE("random pins leases and removals agree with a model") {
   for (uint64_t seed = 1; seed <= 10'000; ++seed) {
     CAPTURE(seed);
     std::mt19937_64 random(seed);
-    // Some sequences hold much, some little.
+    // The release rate varies by seed, so that some runs hold many leases and others few.
     const uint64_t release_share = random() % 20;
     for (uint64_t step = 10 + random() % 20; step > 0; --step) {
       const auto key = static_cast<uint32_t>(random() % kKeys);
@@ -190,7 +190,7 @@ struct Churn {
   uint64_t held_bytes = 0;
   uint32_t next_key = 0;
 
-  // By a walk over everything: free or filled with blocks nobody holds.
+  // Counts, by brute force, the frames that are free or contain only unleased blocks.
   uint32_t evictable_frames() {
     std::vector<bool> is_held(core.pool.num_frames() * kSlotsPerFrameMax);
     for (const Found& found : held) is_held[found.slot] = true;
@@ -237,8 +237,7 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
       REQUIRE(churn.evictable_frames() < frames_for(1, shape_of(length)));
       ++refused;
     }
-    // Readers come and go; now and then they let nothing go, until they hold nearly all of the
-    // pool.
+    // In greedy phases, readers release nothing until they have leased almost the whole pool.
     const bool greedy = put / 1000 % 10 == 9;
     if (status == Status::kOk && (greedy || churn.random() % 4 == 0)) {
       churn.held.push_back(*churn.core.blocks.table.lease(
@@ -252,7 +251,7 @@ TEST_CASE("churn of mixed sizes never runs out of space while evictable frames s
     }
     if (put % 1000 == 0) REQUIRE(churn.core.blocks.audit(0, churn.held.size()) == "");
   }
-  CHECK(refused > 0);  // else the comparison was never made
+  CHECK(refused > 0);  // Only refused puts are checked against the evictable frames.
   CHECK(stored > 45'000);
   while (!churn.held.empty()) churn.let_go(0);
   churn.core.blocks.table.clear(churn.core.space);
@@ -279,7 +278,8 @@ TEST_CASE("background eviction seldom looks at all frames") {
       REQUIRE(put_block(core, block, 16 << 10) == Status::kOk);
       REQUIRE(core.blocks.evictor.refill_reserves());
     }
-    CHECK(!core.blocks.table.holds(key_of(10'001), core.space));  // but often enough
+    // Frame scans are rare, but must still find the unpinned frame.
+    CHECK(!core.blocks.table.holds(key_of(10'001), core.space));
   }
 }
 

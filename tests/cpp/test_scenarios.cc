@@ -1,20 +1,18 @@
-// Transcripts: what a few peers do to one node and what it answers, as text with a story in it.
-// Each file of scenarios/ is replayed and compared line by line.
+// Replays each transcript in scenarios/ against one node, and compares the answers line by line.
+// KVSTORE_REWRITE=1 writes the current answers into the files instead; review the diff.
 //
-//   KVSTORE_REWRITE=1   writes the answers of today into the files; read the difference
+// A file has comments (#) and sections, each with commands, a line of dashes and the answers:
 //
-// A file holds comments (#), and blocks of commands, a line of dashes and the answers:
-//
-//   node frames=1 [lease_s=30] [grant_s=60] [view_kib=...] [stuck_kib=...]     first of all
-//   time SECONDS                              lets time pass
-//   reserve SESSION PUT KEY[,KEY...] KIB      a chain; PUT names it from then on
-//   write PUT half | rest                     of every granted block
+//   node frames=1 [lease_s=30] [grant_s=60] [view_kib=...] [stuck_kib=...]     must come first
+//   time SECONDS                              advances the clock
+//   reserve SESSION PUT KEY[,KEY...] KIB      reserves a chain, and names the put PUT
+//   write PUT half | rest                     writes that part of every granted block
 //   commit PUT     abort PUT
-//   lookup SESSION LEASE KEY[,KEY...]         the leading run; LEASE names it from then on
-//   begin LEASE    read LEASE    end LEASE    begin_read, copy with check, end_read
+//   lookup SESSION LEASE KEY[,KEY...]         leases the stored prefix, and names the lease LEASE
+//   begin LEASE    read LEASE    end LEASE    begin_read, a verified copy, end_read
 //   look LEASE                                reads in place, as a view does
 //   view LEASE     release LEASE
-//   fill SESSION PREFIX COUNT KIB             so many puts of one block each, keys PREFIX0, ...
+//   fill SESSION PREFIX COUNT KIB             puts COUNT single blocks with the keys PREFIX0, ...
 //   remove KEY     pin KEY     unpin KEY     clear     revoke     end SESSION     state
 #include <doctest/doctest.h>
 
@@ -114,7 +112,7 @@ class Scenario {
     return "slot " + std::to_string(slot) + ", generation " +
            std::to_string(core_->segment->header(slot).generation.load());
   }
-  // Which put the bytes are from, every word of them.
+  // Describes which put wrote the bytes, after verifying every word.
   std::string origin(const BlockKey& key, std::span<const uint8_t> bytes) const {
     const uint32_t attempt = payload_attempt(bytes);
     const std::string fault = payload_fault(bytes, number_of(key), attempt);
@@ -278,7 +276,7 @@ class Scenario {
     return true;
   }
 
-  // The pool, every block in it, and what is owed to whom.
+  // Prints the pool's usage, its blocks, and the outstanding grants and leases.
   void state() {
     const PoolUsage usage = core_->pool.usage();
     say(count(usage.slots, "slot") + " taken, " + count(usage.free_frames, "frame") + " free");
@@ -314,7 +312,7 @@ class Scenario {
   std::string answer_;
   std::map<std::string, uint32_t> key_numbers_;
   std::vector<std::string> key_names_;
-  std::vector<std::string> put_names_;  // by attempt, from 1
+  std::vector<std::string> put_names_;  // Entry i names the put with attempt number i + 1.
   std::map<std::string, std::shared_ptr<Session>> sessions_;
   std::map<std::string, Put> puts_;
   std::map<std::string, Lease> leases_;
@@ -322,7 +320,7 @@ class Scenario {
 
 // ---- files -------------------------------------------------------------------------------------
 
-// The file with the answers of today.
+// Runs a transcript, and returns it with the node's actual answers.
 std::string replay(const std::string& text) {
   Scenario scenario;
   std::string replayed;
@@ -339,7 +337,7 @@ std::string replay(const std::string& text) {
       for (const std::string& command : split(commands, '\n')) replayed += scenario.run(command);
       replayed += "\n";
       commands.clear();
-      while (std::getline(lines, line) && !line.empty()) {  // the answers of before
+      while (std::getline(lines, line) && !line.empty()) {  // Skip the recorded answers.
       }
     }
   }
@@ -347,7 +345,7 @@ std::string replay(const std::string& text) {
   return replayed;
 }
 
-// From wherever the binary is started.
+// Finds the scenarios/ folder regardless of the working directory.
 std::filesystem::path scenario_folder() {
   const auto beside_source = std::filesystem::path(__FILE__).parent_path() / "scenarios";
   if (std::filesystem::exists(beside_source)) return beside_source;

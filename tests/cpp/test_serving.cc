@@ -1,5 +1,5 @@
-// Server and clients in one process: what the sanitizers see of both sides. What only several
-// processes show, the Python tests look at.
+// Tests server and clients in one process, so that the sanitizers see both. The Python tests cover
+// behaviour that needs several processes.
 #include <atomic>
 #include <map>
 #include <random>
@@ -72,7 +72,7 @@ TEST_CASE("a node that went and came back is the next incarnation") {
     served.server.reset();
     CHECK(served.node->audit() == "");
     CHECK(served.node->blocks().table.num_leased() == 0);
-    served.serve();  // the same blocks, another epoch: as another node with the same address
+    served.serve();  // The new server has the same address and blocks, but a new epoch.
     const Nanos wait = monotonic_now() + 10'000 * kMillisecond;
     GetOutcome outcome;
     do {
@@ -103,7 +103,7 @@ TEST_CASE("stopping ends what waits for room") {
   const auto store = served.connect(PathKind::kTcp);
   const Batch all(1, {kFrameBytes, kFrameBytes, kFrameBytes, kFrameBytes});
   REQUIRE(store->put(all.request(1), all.sources, soon()).statuses == kFourOk);
-  const auto leases = store->lookup(all.keys, 0, true);  // nothing can be evicted
+  const auto leases = store->lookup(all.keys, 0, true);  // The leases prevent all eviction.
   const Batch more(10, {kFrameBytes});
   PutOutcome outcome;
   std::thread waiting([&] { outcome = store->put(more.request(1), more.sources, soon()); });

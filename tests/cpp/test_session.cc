@@ -1,5 +1,4 @@
-// Grants and leases of one peer: how each begins, what ends it, and what it can no longer do then.
-// Time is a number here.
+// Tests the life cycle of one session's grants and leases, on virtual time.
 #include "node/session.h"
 
 #include <doctest/doctest.h>
@@ -13,7 +12,7 @@ using namespace kvstore;
 namespace {
 
 constexpr uint64_t kBlock = 300 << 10;
-constexpr uint32_t kCells = 6;  // of that size in a frame
+constexpr uint32_t kCells = 6;  // A frame holds this many blocks of size kBlock.
 constexpr Nanos kSecond = 1000 * kMillisecond;
 
 struct Peer {
@@ -30,7 +29,7 @@ struct Peer {
     lengths.assign(count - skip, length);
     return session.reserve({keys, skip, lengths, {}, core.space.version.load(), chain}, now);
   }
-  // Writes what put `attempt` stores, but for the last `missing` parts of each block.
+  // Writes the payload of `attempt`, except for the last `missing` parts of each block.
   void write(GrantBatch& batch, uint32_t attempt, size_t missing = 0) {
     for (size_t i = 0; i < batch.items.size(); ++i) {
       if (batch.statuses[i] != Status::kOk) continue;
@@ -57,7 +56,7 @@ struct Peer {
   uint64_t slots() const { return core.pool.usage().slots; }
   bool holds(uint32_t block) const { return core.blocks.table.holds(key_of(block), core.space); }
 
-  static constexpr uint64_t kPart = 100 << 10;  // three parts a block
+  static constexpr uint64_t kPart = 100 << 10;  // Each block has three parts.
   Core core;
   Session session{core.blocks, core.space, core.limits, kPart,
                   *core.blocks.namespaces.part_size(kPart)};
@@ -73,7 +72,7 @@ TEST_CASE("a block with an unwritten part cannot be committed") {
     const auto batch = peer.reserve(1, 2);
     REQUIRE(batch->items[0].parts.size() == 3);
     peer.write(*batch, 1, missing);
-    // The second block is whole: it enters all the same.
+    // The second block is complete, so it is committed even though the first is not.
     const auto parts = checksums(payload(2, 1, kBlock), Peer::kPart);
     for (size_t part = 0; part < 3; ++part) batch->items[1].parts[part] = parts[part];
     CHECK(peer.session.commit(batch->id, 2, Status::kUnavailable) ==
@@ -99,7 +98,7 @@ TEST_CASE("a session that ends aborts its grants") {
   CHECK(peer.slots() == 0);
   CHECK(peer.session.num_granted() == 0);
   CHECK_FALSE(peer.holds(1));
-  // A late commit or attempt finds nothing.
+  // A late reserve_more() or commit() has no effect.
   batch->statuses[0] = Status::kOutOfSpace;
   CHECK_FALSE(peer.session.reserve_more(*batch, true, 0));
   CHECK_FALSE(peer.session.commit(batch->id, 3, Status::kCancelled));
@@ -120,7 +119,7 @@ TEST_CASE("a commit or an abort is good once, and only under its own name") {
   CHECK_FALSE(peer.session.abort(forged));
   CHECK_FALSE(peer.session.commit({batch->id.low, batch->id.high}, 2, Status::kCancelled));
   CHECK(peer.session.num_granted() == 2);
-  // The first only; the second is given up.
+  // Only the first block is committed, and the second is abandoned.
   CHECK(peer.session.commit(batch->id, 1, Status::kTimedOut) ==
         std::vector<Status>{Status::kOk, Status::kTimedOut});
   CHECK(peer.slots() == 1);
@@ -130,7 +129,7 @@ TEST_CASE("a commit or an abort is good once, and only under its own name") {
   CHECK_FALSE(peer.holds(2));
   const auto given_up = peer.reserve(5, 2);
   CHECK(peer.session.abort(given_up->id));
-  // A request that waits for room may be reading these on another thread.
+  // An abort must not change the statuses, which a waiting request may read on another thread.
   CHECK(given_up->statuses == std::vector(2, Status::kOk));
   CHECK_FALSE(peer.session.commit(given_up->id, 2, Status::kCancelled));
   CHECK(peer.slots() == 1);
@@ -143,7 +142,7 @@ TEST_CASE("a chain stops at the first block without room, other blocks go on") {
     Peer peer(1);
     peer.put(100, 4);
     const auto held = peer.lookup(100, 4);
-    // Two cells are left; the fourth key is held already.
+    // Only two slots are free, and the fourth key is already stored.
     const auto batch = peer.reserve(97, 5, 0, 0, chain);
     const std::vector<Status> wanted =
         chain ? std::vector<Status>{Status::kOk, Status::kOk, Status::kOutOfSpace,
@@ -166,7 +165,7 @@ TEST_CASE("a put that waited may have the room of what came after it") {
   Peer peer(1);
   peer.put(1, kCells);
   const auto all_held = peer.lookup(1, kCells);
-  // A chain of which one block is skipped, one held already; the third finds no room.
+  // The chain's first block is skipped, the second already exists, and the third finds no space.
   const auto batch = peer.reserve(kCells - 1, 3, 0, 1);
   REQUIRE(batch->statuses == std::vector<Status>{Status::kExists, Status::kOutOfSpace});
   peer.session.release(*all_held);
@@ -182,7 +181,7 @@ TEST_CASE("a put that waited may have the room of what came after it") {
   CHECK(batch->statuses[1] == Status::kOk);
   peer.write(*batch, 1);
   REQUIRE(peer.session.commit(batch->id, 2, Status::kCancelled));
-  // But not of its own chain, which is the youngest again, as a whole.
+  // The put has made its whole chain the most recently used, so other blocks are evicted first.
   for (uint32_t block = 200; block < 200 + kCells - 3; ++block) put_block(peer.core, block, kBlock);
   for (uint32_t own = kCells - 1; own <= kCells + 1; ++own) CHECK(peer.holds(own));
   put_block(peer.core, 300, kBlock);
@@ -195,7 +194,7 @@ TEST_CASE("the part of a chain that is not sent is touched and reported") {
   Peer peer(1);
   peer.put(1, 3);
   peer.put(50, 2);
-  // Skips 1 and 2: they become the youngest, and do not make room for their child.
+  // The skipped blocks 1 and 2 are touched, so they are not evicted for their own suffix.
   const auto batch = peer.reserve(1, 4, 0, 2);
   CHECK(batch->parent_held);
   CHECK(batch->statuses == std::vector<Status>{Status::kExists, Status::kOk});
@@ -218,14 +217,14 @@ TEST_CASE("overdue grants keep their memory and are counted until their writer s
   CHECK(peer.session.stuck_bytes(61 * kSecond) == kBlock);
   CHECK(peer.reserve(3, 1, 61 * kSecond)->statuses[0] == Status::kOk);
   CHECK(peer.session.stuck_bytes(71 * kSecond) == 2 * kBlock);
-  // Beyond the bound this session gets nothing more; another one does.
+  // A session over its limit of stuck bytes gets no more slots, but other sessions still do.
   const auto refused = peer.reserve(4, 1, 71 * kSecond);
   CHECK(refused->statuses[0] == Status::kOutOfSpace);
   CHECK_FALSE(peer.session.reserve_more(*refused, true, 71 * kSecond));
   Session other(peer.core.blocks, peer.core.space, peer.core.limits, Peer::kPart, 1);
   CHECK(other.reserve({peer.keys, 0, peer.lengths, {}, 1, true}, 71 * kSecond)->statuses[0] ==
         Status::kOk);
-  // Late is not too late: the memory was its own all the time.
+  // An overdue put can still commit, because its slot was never taken away.
   peer.write(*two, 8);
   CHECK(peer.session.commit(two->id, 1, Status::kCancelled));
   CHECK(peer.holds(2));
@@ -267,7 +266,7 @@ TEST_CASE("a copying lease is revoked after its deadline, but never under a read
   REQUIRE(peer.session.begin_read(*lease));
   CHECK(peer.session.revoke_overdue(36 * kSecond) == 0);
   peer.session.end_read(*lease);
-  // Late, and nobody wanted the room so far: still good.
+  // An expired lease stays usable until it is revoked.
   REQUIRE(peer.session.begin_read(*lease));
   peer.session.end_read(*lease);
   CHECK(peer.session.revoke_overdue(36 * kSecond) == 2);
@@ -310,7 +309,7 @@ TEST_CASE("views are bounded, and end by release only") {
   CHECK(peer.core.limits.view_bytes == 2 * kBlock);
   CHECK_FALSE(peer.session.make_view(*three));
   CHECK(peer.core.limits.view_bytes == 2 * kBlock);
-  REQUIRE(peer.session.begin_read(*three));  // reading still works
+  REQUIRE(peer.session.begin_read(*three));  // The lease still allows copying reads.
   peer.session.end_read(*three);
   CHECK(peer.session.revoke_overdue(kNever - 1) == 3);
   CHECK(peer.session.num_leased() == 2);
@@ -337,7 +336,8 @@ TEST_CASE("the end of a session ends its copying leases, a read under way first"
   CHECK_FALSE(peer.session.begin_read(*read));
   peer.session.end_read(*read);
   CHECK(peer.session.num_leased() == 0);
-  CHECK(peer.session.release(*idle) == Released::kRevoked);  // what was copied by it proves nothing
+  // The lease was revoked, so data that was copied under it cannot be trusted.
+  CHECK(peer.session.release(*idle) == Released::kRevoked);
   CHECK(peer.session.release(*read) == Released::kHeld);
   CHECK(peer.audit() == "");
 }
@@ -358,7 +358,7 @@ TEST_CASE("a ticket opens a lease in another session, and each releases its own"
   CHECK(own->items.size() == 2);
   CHECK(peer.core.blocks.table.num_leased() == 4);
   peer.session.release(*lease);
-  // An unredeemed ticket dies with the matcher's lease.
+  // An unused ticket becomes invalid when the lease that issued it ends.
   CHECK(peer.session.find_ticket(ticket) == nullptr);
   CHECK(worker.adopt(peer.session, *lease, 2 * kSecond) == nullptr);
   peer.core.blocks.table.clear(peer.core.space);

@@ -1,4 +1,4 @@
-// SHA-256: published answers for both paths, and the paths against each other.
+// Tests both SHA-256 implementations against published vectors and against each other.
 #include "values/sha256.h"
 
 #include <doctest/doctest.h>
@@ -22,7 +22,7 @@ std::string hex(const Sha256Digest& digest) {
 
 void check_published_answers(Sha256Digest (*hash)(const void*, size_t)) {
   const auto of = [hash](std::string_view text) { return hex(hash(text.data(), text.size())); };
-  // FIPS 180-4's examples, the empty message and a million times "a".
+  // The vectors are FIPS 180-4's examples, the empty message, and a million times "a".
   CHECK(of("abc") == "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
   CHECK(of("abcdbcdecdefdefgefghfghighijhijkijkljklmklmnlmnomnopnopq") ==
         "248d6a61d20638b8e5c026930c3e6039a33ce45964ff2167f6ecedd419db06c1");

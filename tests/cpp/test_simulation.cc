@@ -1,7 +1,7 @@
-// Seeded random schedules of the core on virtual time: two nodes, peers that stop, die, come too
-// late or never let go. First safety while faults happen, then healing, then progress.
+// Runs seeded simulations of two nodes whose clients stall, die, act late or never release leases.
+// Each run checks safety during faults, then heals them, and then checks progress.
 //
-//   KVSTORE_SEED=n   replays one schedule and prints what everybody did
+// KVSTORE_SEED=n replays one run, and prints every action.
 #include <doctest/doctest.h>
 
 #include <cstdlib>
@@ -41,7 +41,7 @@ void run_faults(World& world) {
   }
 }
 
-// Everybody wakes up and finishes; views close.
+// Stops injecting faults, and lets all actors finish and close their views.
 void heal(World& world) {
   world.healing = true;
   for (int round = 0; round < kHealingRounds; ++round) {
@@ -57,7 +57,7 @@ void heal(World& world) {
   FAIL("somebody never finishes");
 }
 
-// Nothing is held any more, and every size is stored and read.
+// Checks that no grant or lease remains, and that blocks of every size can be stored and read.
 void check_progress(World& world, SimulatedNode& node) {
   Core& core = node.core;
   REQUIRE(node.checker.nothing_claimed());
@@ -106,7 +106,7 @@ TEST_CASE("seeded random schedules keep every promise and heal") {
     run_schedule(strtoull(chosen, nullptr, 10), true, client_counters);
     return;
   }
-  // Named before it runs, so that a crash names it too.
+  // Each seed is printed before it runs, so that a crash shows which seed caused it.
   printf("simulation, seeds:");
   for (uint64_t seed = 1; seed <= kSchedules; ++seed) {
     printf(" %lu", seed);

@@ -1,5 +1,5 @@
-// Eight threads on one node, through the store as applications use it, with leases that lapse while
-// they are read by, and somebody who asks for figures all the time. Made for the sanitizers.
+// Stresses one node with eight threads, for the sanitizers. Leases expire during reads, and another
+// thread polls the statistics continuously.
 #include <doctest/doctest.h>
 
 #include <atomic>
@@ -16,9 +16,9 @@
 namespace kvstore {
 namespace {
 
-constexpr uint32_t kKeys = 300;  // twice what the pool holds
+constexpr uint32_t kKeys = 300;  // The blocks of these keys total twice the pool's capacity.
 constexpr unsigned kThreads = 8;
-constexpr int kRounds = 800;  // a thread
+constexpr int kRounds = 800;  // Each thread runs this many rounds.
 constexpr uint64_t kPartBytes = 4096;
 
 uint64_t length_of(uint32_t number) {
@@ -26,7 +26,7 @@ uint64_t length_of(uint32_t number) {
   return kLengths[number % 6];
 }
 
-// One application thread: what it does is drawn, what it reads is checked.
+// An Actor is one application thread, which makes random calls and verifies all that it reads.
 class Actor {
  public:
   Actor(LocalTransport& store, Transfers& transfers, uint64_t seed)
@@ -90,7 +90,8 @@ class Actor {
 
   void hold(uint32_t number) {
     const auto leases = store_.lookup(keys_of(number, 1), 0, true);
-    if (random_() % 4 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(2));  // lapses
+    // Sometimes the reader sleeps until its lease has expired.
+    if (random_() % 4 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(2));
     if (!leases->items.empty()) {
       std::vector<uint8_t> bytes(length_of(number));
       check(store_.read(*leases, 0, memory(bytes), {}, limits()).statuses[0], bytes, number);
@@ -161,7 +162,8 @@ class Actor {
   std::mt19937_64 random_;
 };
 
-#ifndef __SANITIZE_THREAD__  // it looks at memory that others may write, and then forgets it
+// The scrubber deliberately races with writers, and discards the result if the slot was reused.
+#ifndef __SANITIZE_THREAD__
 TEST_CASE("a slot that is given away under the owner's check, or an eviction, harms neither") {
   Core core(12);
   std::atomic<bool> over{false};
@@ -199,7 +201,7 @@ void eight_threads(std::unique_ptr<Disks> ssd) {
       Node::open(options, &error, with_disk ? std::make_unique<SsdTier>(std::move(ssd)) : nullptr);
   REQUIRE_MESSAGE(node != nullptr, error);
   LocalTransport first(node, "first", kPartBytes);
-  LocalTransport second(node, "second", kPartBytes);  // another namespace over the same memory
+  LocalTransport second(node, "second", kPartBytes);  // A second namespace shares the same pool.
   Transfers transfers;
   std::vector<Actor> actors;
   for (unsigned i = 0; i < kThreads; ++i)
@@ -225,7 +227,7 @@ void eight_threads(std::unique_ptr<Disks> ssd) {
     CHECK(actor.fault == "");
     num_checked += actor.num_checked;
   }
-  CHECK(num_checked > 100);  // else nothing was read
+  CHECK(num_checked > 100);  // The test is meaningful only if enough reads succeeded.
   CHECK(node->blocks().table.counters().evictions.load() > 0);
   CHECK(node->settle(monotonic_now() + 20'000 * kMillisecond));
   CHECK(node->num_granted() == 0);

@@ -1,4 +1,4 @@
-// Background calls: every one ends, is told of once, and can be cancelled.
+// Tests that every background transfer finishes, is reported exactly once, and can be cancelled.
 #include "client/transfers.h"
 #include "node/transport_local.h"
 
@@ -25,7 +25,6 @@ bool readable(int fd, int timeout_ms = 0) {
   return poll(&watched, 1, timeout_ms) == 1;
 }
 
-// A call that goes on until it is told to end.
 void until_cancelled(Transfer& transfer) {
   while (!transfer.cancelled.load()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
 }
@@ -77,7 +76,7 @@ TEST_CASE("a transfer that was waited for is not drained") {
   const auto waited = transfers.submit([](Transfer&) {}, false);
   CHECK(transfers.wait(*waited, kNever));
   CHECK(transfers.drain().empty());
-  CHECK(transfers.wait(*waited, kNever));  // again is harmless
+  CHECK(transfers.wait(*waited, kNever));  // Waiting a second time is harmless.
 }
 
 TEST_CASE("waiting ends at its deadline and the transfer goes on") {
@@ -135,7 +134,7 @@ TEST_CASE("a load runs while saves occupy their workers, and a save pauses for i
   grants.items[0].parts.resize(4);
   save.deadline = kNever;
   const std::vector<BlockMemory> blocks{{reinterpret_cast<uintptr_t>(block.data()), block.size()}};
-  // The load never ends, so the save goes on after a quarter of its timeout.
+  // The load never ends, so the save stops yielding to it after a quarter of its timeout.
   CHECK(write_blocks(slot.data(), copier, 1 << 20, grants, blocks, {}, save) == Status::kOk);
   CHECK(monotonic_now() >= began + 100 * kMillisecond);
   CHECK(slot == block);
@@ -162,11 +161,12 @@ TEST_CASE("a save that is waited for passes queued saves, and no save pauses unt
       },
       false);
   while (!running.load()) std::this_thread::yield();
-  std::vector<std::shared_ptr<Transfer>> earlier;  // They would take both workers for ever.
+  // If these earlier transfers started first, they would block both workers forever.
+  std::vector<std::shared_ptr<Transfer>> earlier;
   for (int i = 0; i < 2; ++i) earlier.push_back(transfers.submit(until_cancelled, false));
   const auto fenced = transfers.submit(pauses, false);
 
-  CHECK_FALSE(transfers.wait(*fenced, 0));  // A poll is no wait.
+  CHECK_FALSE(transfers.wait(*fenced, 0));  // Polling does not raise the transfer's priority.
   CHECK(limits.must_yield());
   CHECK(transfers.wait(*fenced, monotonic_now() + 20'000 * kMillisecond));
   CHECK(limits.must_yield());
@@ -178,7 +178,7 @@ TEST_CASE("a frozen node leaves a keeper's thread for the others") {
   MaintenanceThread maintenance;
   std::atomic<bool> thawed{false};
   std::atomic<int> silent_rounds{0}, healthy_rounds{0};
-  std::array<int, 8> frozen{};  // Each is the number of its rounds.
+  std::array<int, 8> frozen{};  // Each element counts the rounds of one blocked task.
   for (int& rounds : frozen) {
     maintenance.add(&rounds, [&, own = &rounds] {
       if ((*own)++ > 0) {
@@ -235,7 +235,7 @@ TEST_CASE("a loop that sleeps on the event descriptor misses no transfer") {
     });
   }
   std::set<uint64_t> seen;
-  // Woken for every one of them, or it would sleep until the test fails.
+  // The event fd must signal every completion, or this loop times out and the test fails.
   while (seen.size() < kSubmitters * kEach && readable(transfers.event_fd(), 20'000)) {
     for (const auto& transfer : transfers.drain()) {
       CHECK(transfer->done.load());
@@ -270,7 +270,7 @@ TEST_CASE("everybody who waits for one transfer is told") {
   CHECK(told.load() == 4);
 }
 
-// A node of one frame, and somebody else's put that has all of it.
+// FullNode has a single frame, all of which another client's uncommitted put has reserved.
 struct FullNode {
   FullNode() {
     NodeOptions options;
@@ -305,7 +305,7 @@ struct FullNode {
   std::shared_ptr<Node> node;
   std::unique_ptr<LocalTransport> store, writer;
   std::shared_ptr<GrantBatch> grants;
-  Transfers transfers;  // the last: its work uses the others
+  Transfers transfers;  // This member is destroyed first, because its work uses the others.
 };
 
 TEST_CASE("cancelling a put that waits for room ends it at once, whenever it comes") {
@@ -328,7 +328,8 @@ TEST_CASE("a put that waits has the room as soon as another's put ends, either w
     CAPTURE(commits);
     FullNode full;
     const auto transfer = full.put();
-    std::this_thread::sleep_for(std::chrono::milliseconds(50));  // it waits by now
+    // Give the put time to start waiting.
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
     CHECK_FALSE(transfer->done.load());
     if (commits) full.writer->write(*full.grants, full.memory, {}, {});
     const PutOutcome ended = full.writer->commit(*full.grants, commits ? 1 : 0, Status::kCancelled);

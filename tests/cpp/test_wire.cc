@@ -1,4 +1,4 @@
-// The codec: every message comes back as it went, and no bytes do anything worse than be refused.
+// Tests that every message survives encoding and decoding, and that malformed bytes are rejected.
 #include <doctest/doctest.h>
 
 #include <random>
@@ -36,7 +36,7 @@ void for_each_message(Use&& use) {
   std::apply([&](auto... messages) { (use(messages), ...); }, Messages{});
 }
 
-// A third side of fields(): fills a message with values that are valid.
+// Filler visits a message's fields() like the encoder does, and sets them to random valid values.
 class Filler {
  public:
   explicit Filler(uint64_t seed) : random_(seed) {}
@@ -137,7 +137,7 @@ TEST_CASE("only wire 4 carries the keys of a pool's pieces") {
   CHECK(decode<Reached>(encode(sent, 3), 3).value().pieces.empty());
 }
 
-// The sums are those of release 0.4.0. A new message or field belongs to the next version.
+// The checksums come from release 0.4.0. New messages and fields need a new wire version.
 TEST_CASE("wires 1 to 4 are frozen") {
   std::array<uint32_t, 4> sums{};
   for_each_message([&](auto example) {
@@ -189,7 +189,8 @@ TEST_CASE("mutated and random bytes are a message or are not, and nothing else h
       }
       const auto decoded = decode<Message>(bytes, version_of(seed));
       ++(decoded ? valid : invalid);
-      if (decoded) CHECK(encode(*decoded, version_of(seed)) == bytes);  // one message, one form
+      // Every message must have exactly one encoding.
+      if (decoded) CHECK(encode(*decoded, version_of(seed)) == bytes);
     }
   });
   CHECK(valid > 1000);
@@ -198,13 +199,13 @@ TEST_CASE("mutated and random bytes are a message or are not, and nothing else h
 
 TEST_CASE("a count that the bytes cannot fill allocates nothing") {
   Writer writer;
-  writer.number(uint32_t{60'000});  // keys, and then none
+  writer.number(uint32_t{60'000});  // The message announces 60,000 keys, but has none.
   CHECK_FALSE(decode<Exists>(writer.take(), 1).has_value());
   Writer texts;
-  texts.number(uint32_t{0});            // keys
-  texts.number(uint32_t{0});            // skip
-  texts.number(uint32_t{0});            // lengths
-  texts.number(uint32_t{0xFFFF'FFFF});  // texts
+  texts.number(uint32_t{0});            // `keys` is empty.
+  texts.number(uint32_t{0});            // `skip` is 0.
+  texts.number(uint32_t{0});            // `lengths` is empty.
+  texts.number(uint32_t{0xFFFF'FFFF});  // `texts` claims an impossible count.
   CHECK_FALSE(decode<Reserve>(texts.take(), 1).has_value());
 }
 
@@ -221,7 +222,7 @@ TEST_CASE("batches and texts have bounds") {
   CHECK_FALSE(decode<Refusal>(encode(refusal), 1).has_value());
 }
 
-// Each time it grows, all that was written is copied.
+// Growing the buffer is expensive, because it copies everything written so far.
 TEST_CASE("a message of many names grows its buffer only a few times") {
   Reserve put;
   std::set<size_t> capacities;
@@ -249,7 +250,8 @@ TEST_CASE("frame headers come back, and others are refused") {
   CHECK(decoded->request == 77);
   CHECK(decoded->trace == header.trace);
   CHECK_FALSE(decode_header(bytes, 1233).has_value());
-  for (const size_t at : {0, 3, 6, 7, 12}) {  // magic, flags, reserved
+  // These bytes are in the magic, flags and reserved fields.
+  for (const size_t at : {0, 3, 6, 7, 12}) {
     auto wrong = bytes;
     wrong[at] ^= 1;
     CHECK_FALSE(decode_header(wrong, kBodyBytesMax).has_value());
@@ -261,7 +263,7 @@ TEST_CASE("frame headers come back, and others are refused") {
     CHECK_FALSE(decode_header(wrong, kBodyBytesMax).has_value());
   }
   auto wrong = bytes;
-  wrong[22] = 0xFF;  // a payload of exabytes
+  wrong[22] = 0xFF;  // The header now announces an absurdly large payload.
   CHECK_FALSE(decode_header(wrong, kBodyBytesMax).has_value());
 }
 
@@ -273,10 +275,10 @@ TEST_CASE("a proof holds for one token, role, hello and challenge") {
   challenge.nonce[0] = 2;
   const Digest node = prove("token", true, hello, challenge);
   const Digest client = prove("token", false, hello, challenge);
-  CHECK_FALSE(equal(node, client));  // neither can be sent back
+  CHECK_FALSE(equal(node, client));  // Neither side's proof can be replayed as the other's.
   CHECK(equal(node, prove("token", true, hello, challenge)));
   CHECK_FALSE(equal(node, prove("other", true, hello, challenge)));
-  challenge.proof = node;  // stands beside, is not part of what is proved
+  challenge.proof = node;  // The proof field itself is excluded from the HMAC.
   CHECK(equal(node, prove("token", true, hello, challenge)));
   Hello changed = hello;
   changed.record = "another";
@@ -307,7 +309,7 @@ TEST_CASE("hmac_sha256 gives published answers") {
     }
     return text;
   };
-  // RFC 4231, test cases 1, 2 and 6.
+  // The vectors are test cases 1, 2 and 6 of RFC 4231.
   CHECK(hex(hmac_sha256(std::string(20, '\x0b'), "Hi There")) ==
         "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7");
   CHECK(hex(hmac_sha256("Jefe", "what do ya want for nothing?")) ==

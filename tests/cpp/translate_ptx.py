@@ -20,7 +20,7 @@ OF_UNSIGNED = {"shr": ">>", "setp.ge": ">=", "setp.gt": ">", "setp.le": "<=", "s
 
 
 def access(name, word, operands):
-    """The kernel streams its payload (`.cs`), and reads its tables with plain loads."""
+    """Translates a load or store. Payload accesses have the `.cs` suffix; table reads do not."""
     registers, place = operands if name.startswith("ld") else operands[::-1]
     registers, place = re.findall(r"\w+", registers), place[1:-1]
     words = f"Words<{word}, {len(registers)}>"

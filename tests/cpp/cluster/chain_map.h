@@ -1,4 +1,5 @@
-// What the real LongPrefixes (client/long_prefixes.h) needs of a ClusterMap, on a simulated client's I/O.
+// Implements the part of ClusterMap that LongPrefixes (client/long_prefixes.h) needs, on top of a
+// simulated client's I/O.
 #pragma once
 
 #include <memory_resource>
@@ -56,10 +57,10 @@ struct ChainMap {
   Options given;
   std::function<wire::Located(KeySpan)> ask_master;
   std::function<wire::Chained(const wire::ClusterNode&, const wire::Chain&)> ask_node;
-  // LongPrefixes orders members by their addresses in memory, and a seed must give one history.
+  // LongPrefixes orders members by pointer, so they come from an arena to keep runs reproducible.
   std::vector<char> memory = std::vector<char>(1 << 20);
   std::pmr::monotonic_buffer_resource arena{memory.data(), memory.size()};
-  std::map<uint64_t, MemberPtr> members{};  // by epoch
+  std::map<uint64_t, MemberPtr> members{};  // Members are keyed by node epoch.
 };
 
 }  // namespace kvstore::sim

@@ -1,5 +1,5 @@
-// One checker for each promise of a cluster (docs/architecture.md). They look at the nodes' own
-// tables and at what clients have seen, and know nothing of how the master decides.
+// Defines one checker for each of the six cluster promises in docs/architecture.md. The checkers
+// inspect the nodes' tables and the clients' results, independently of the master's logic.
 #pragma once
 
 #include "cluster/client.h"
@@ -13,11 +13,11 @@ struct Failure {
 };
 using Fail = std::function<void(Failure)>;
 
-// Where each block is held, by the nodes that run.
+// A Census is a snapshot of which running nodes hold each block.
 struct Census {
   struct Block {
     std::vector<NodeProcess*> holders;
-    Nanos age = kNever;  // the least
+    Nanos age = kNever;  // This is the lowest age among the block's replicas.
     uint8_t wanted = 1;
   };
   explicit Census(const Cluster& cluster) {
@@ -33,11 +33,12 @@ struct Census {
   std::map<uint32_t, Block> blocks;
 };
 
-// 1. A removal, clear, unpin or upsert that has returned stays in force.
+// Checks promise 1: a removal, clear, unpin or upsert that has returned is never undone.
 //
-// It ends the values and pins whose calls had returned before it began. The exceptions are those of
-// docs/cluster.md: a call that timed out, and a host that it has not reached and that is unrecorded,
-// speaks an older wire, has a master without state, or is forgotten while clients still reach it.
+// Such a call ends all values and pins whose own calls returned before it began. As in
+// docs/cluster.md, calls that timed out are exempt. So is a host that the call did not reach, if it
+// has no member record, speaks an older wire version, has a stateless master, or was removed from
+// the membership while clients can still reach it.
 class RemovalsStay {
  public:
   RemovalsStay(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {
@@ -116,8 +117,8 @@ class RemovalsStay {
   struct End {
     Call call;
     Nanos at;
-    std::set<size_t> excused{};          // hosts
-    std::set<uint64_t> still_reached{};  // epochs
+    std::set<size_t> excused{};          // These hosts are exempt from the check.
+    std::set<uint64_t> still_reached{};  // Clients may still reach the nodes of these epochs.
   };
   struct Write {
     uint32_t block = 0;
@@ -126,7 +127,7 @@ class RemovalsStay {
     std::set<size_t> hosts{};
     std::shared_ptr<End> end{};
   };
-  // Some master lists it, and has not fenced it.
+  // Returns whether some master lists the node as present and not fenced.
   bool is_connected(const NodeProcess& node) const {
     return std::ranges::any_of(cluster_.masters, [&](const MasterHost& master) {
       const auto member = master.process ? master.process->member(node.epoch) : std::nullopt;
@@ -150,11 +151,14 @@ class RemovalsStay {
 
   Cluster& cluster_;
   const Fail fail_;
-  std::map<uint32_t, Write> writes_;                // by value, or a pin's name
-  std::map<uint32_t, std::vector<uint32_t>> open_;  // by block: those that nothing has ended
+  // Writes are keyed by the value written, or by the id of a pin.
+  std::map<uint32_t, Write> writes_;
+  // Maps each block to its writes that no call has removed or replaced yet.
+  std::map<uint32_t, std::vector<uint32_t>> open_;
 };
 
-// 1. A pin that has returned stays too. Nobody ends the kept pins of this namespace.
+// Checks promise 1 for pins: a persistent pin is never lost. No client removes the persistent pins
+// of the sampled namespace.
 class PinsLast {
  public:
   PinsLast(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
@@ -178,17 +182,18 @@ class PinsLast {
  private:
   Cluster& cluster_;
   const Fail fail_;
-  std::map<uint64_t, std::set<uint32_t>> kept_;  // by epoch
+  // Maps a node's epoch to its blocks that have persistent pins.
+  std::map<uint64_t, std::set<uint32_t>> kept_;
 };
 
-// 2. A block that is in use keeps its replicas while the cluster has room for blocks of its age, and
-// the count of short blocks is true.
+// Checks promise 2: a block in use keeps its replicas while the cluster has room for blocks of its
+// age, and the master counts under-replicated blocks correctly.
 class ReplicasAreReal {
  public:
   ReplicasAreReal(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
 
-  // A block is safe from eviction if it has always been well below every node's eviction age. A
-  // disk evicts in the order of writing, so copies of old blocks may push younger ones out.
+  // Updates `safe_after_`: blocks used after that time are too recent for any node to have evicted.
+  // Disks are tracked separately, because copies of old blocks may push newer blocks off a disk.
   void sample() {
     for (const NodeHost& node : cluster_.nodes) {
       if (!node.disk || node.disk->youngest_evicted == 0) continue;
@@ -196,14 +201,16 @@ class ReplicasAreReal {
       safe_after_ = std::max(safe_after_, cluster_.now() - age + kSecond);
     }
     for (NodeProcess* const node : cluster_.running()) {
-      if (node->node->is_restoring()) safe_after_ = cluster_.now() + kSecond;  // It has no room.
+      // A node has no room for copies while it restores its blocks.
+      if (node->node->is_restoring()) safe_after_ = cluster_.now() + kSecond;
       const NodeLoad load = node->node->load(cluster_.now());
       if (load.free_bytes == 0)
         safe_after_ = std::max(safe_after_, cluster_.now() - load.eviction_age / 2);
     }
   }
-  // REQUIRES: no fault and no traffic have happened for some seconds. `in_use` were read until then.
-  // With `by_age` the nodes evict by age alone. A node that restarts still has the blocks of `away`.
+  // Checks the replica counts. `in_use` are the blocks that clients kept reading, and `away` are
+  // those on a restarting node. `by_age` means that nodes evict by age alone.
+  // REQUIRES: there has been no fault and no traffic for some seconds.
   void when_calm(const std::set<uint32_t>& in_use, bool by_age, const std::set<uint32_t>& away) {
     if (cluster_.has_older_wire()) return;
     const auto counts = [](const NodeProcess* node) {
@@ -215,7 +222,8 @@ class ReplicasAreReal {
       const auto live = std::ranges::count_if(block.holders, counts);
       const auto held = live + static_cast<int>(away.contains(number));
       all_short += live < block.wanted ? 1 : 0;
-      if (held >= block.wanted || number < kObjects) continue;  // Tombstones put their copies off.
+      // Removable objects are skipped, because their tombstones delay repair.
+      if (held >= block.wanted || number < kObjects) continue;
       const bool is_safe = cluster_.now() - block.age > safe_after_;
       short_in_use += block.wanted > 1 && in_use.contains(number) ? 1 : 0;
       if (block.wanted > 1 && live < num_nodes && is_safe && (by_age || in_use.contains(number))) {
@@ -228,8 +236,8 @@ class ReplicasAreReal {
       }
     }
     const uint64_t counted = cluster_.under_replicated_blocks();
-    const bool any_drains =
-        num_nodes < std::ssize(cluster_.running());  // Its count is of its drain.
+    // For a draining node, the master counts the blocks left to drain instead.
+    const bool any_drains = num_nodes < std::ssize(cluster_.running());
     if (!any_drains && (counted > all_short || (by_age && counted < short_in_use)))
       fail_({2, text_of("the master counts ", counted, " short blocks; there are ", all_short,
                         ", of which ", short_in_use, " are in use")});
@@ -241,7 +249,8 @@ class ReplicasAreReal {
   Nanos safe_after_ = 0;
 };
 
-// 3. Copies end, and move little more than what was missing. A node erases only what has arrived.
+// Checks promise 3: copying between nodes terminates, and moves little more than what was missing.
+// A node may erase a block only after its copy has arrived.
 class CopiesEnd {
  public:
   CopiesEnd(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {
@@ -253,7 +262,7 @@ class CopiesEnd {
   }
   void on_put(uint32_t block, size_t host) { hosts_[block].insert(host); }
 
-  // No fault happens from now on, but for the one that the copies make good.
+  // Starts a period whose only fault is the one that the copies are to repair.
   void begin_calm() {
     drained_.clear();
     num_copies_ = num_needless_ = 0;
@@ -300,14 +309,15 @@ class CopiesEnd {
 
   Cluster& cluster_;
   const Fail fail_;
-  std::map<uint32_t, std::set<size_t>> hosts_;  // by block: those that have ever had it
+  // Maps each block to all hosts that have ever held it.
+  std::map<uint32_t, std::set<size_t>> hosts_;
   std::map<std::tuple<uint64_t, uint32_t, uint32_t>, unsigned> drained_;
   std::pair<Nanos, uint32_t> last_copy_{};
   uint64_t num_copies_ = 0, num_needless_ = 0;
   bool calm_ = false;
 };
 
-// Returns the blocks of which the master's index says something else than this node's table.
+// Returns the blocks on which the master's index and this node's table disagree.
 inline std::vector<uint32_t> differences(const MasterProcess& master, const NodeProcess& node) {
   const auto member = master.member(node.epoch);
   std::set<uint32_t> indexed, held;
@@ -323,7 +333,7 @@ inline std::vector<uint32_t> differences(const MasterProcess& master, const Node
   return differ;
 }
 
-// 4. A node that is ready serves what it holds.
+// Checks promise 4: a node that reports ready serves the blocks that it holds.
 class ReadyServes {
  public:
   ReadyServes(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
@@ -348,7 +358,7 @@ class ReadyServes {
   const Fail fail_;
 };
 
-// 5. Once faults have ended, every index equals the nodes' tables.
+// Checks promise 5: once faults have ended, every master's index equals the nodes' tables.
 inline void check_indexes(const Cluster& cluster, const Fail& fail) {
   for (NodeProcess* const node : cluster.running()) {
     if (const std::string problem = node->node->audit(); !problem.empty())
@@ -363,12 +373,13 @@ inline void check_indexes(const Cluster& cluster, const Fail& fail) {
   }
 }
 
-// 6. No lasting fault of one node or disk stops a call for long, and nothing grows for ever because of it.
+// Checks promise 6: a permanent fault of one node or disk neither blocks calls for long nor makes
+// any state grow without bound.
 class CallsGoOn {
  public:
   CallsGoOn(Cluster& cluster, Fail fail) : cluster_(cluster), fail_(std::move(fail)) {}
 
-  // The calls that begin after `grace` must return, until end().
+  // Starts a fault. From `grace` later until end(), every new call must complete.
   void begin(std::string fault, Nanos grace = 0) {
     cluster_.log(fault_ = std::move(fault));
     from_ = cluster_.now() + grace;

@@ -1,5 +1,5 @@
-// A client of one namespace. The real classes decide on its puts, long chains, pins, removals and
-// upserts; this file does their I/O, as cpp/client/ does with sockets. Its calls are a fiber's.
+// Simulates a client of one namespace. The production classes decide on puts, long prefixes, pins,
+// removals and upserts, and this file replaces their socket I/O. All calls must run on a fiber.
 #pragma once
 
 #include "client/pin_ledger.h"
@@ -11,14 +11,14 @@
 
 namespace kvstore::sim {
 
-// What a call that must reach all members has done.
+// Reach is the outcome of a call that must reach all nodes, such as a removal.
 struct Reach {
   bool done = false;
-  std::set<size_t> applied{};  // the hosts
-  std::set<size_t> unknown{};  // the hosts that the master could not have known of
+  std::set<size_t> applied{};  // These hosts applied the operation.
+  std::set<size_t> unknown{};  // The master could not have known of these hosts.
   bool was_pinned = false;
   std::string error{};
-  std::optional<uint64_t> applied_at{};  // as in Removal
+  std::optional<uint64_t> applied_at{};  // See Removal::applied_at().
 };
 
 class Client : public Process {
@@ -31,14 +31,14 @@ class Client : public Process {
         master_(cluster.network, host, wire::kVersionMax, record_),
         turn_(cluster.scheduler.draw(6)) {}
 
-  // It is called before a value is sent to a host, and again if that call's outcome is unknown.
+  // `on_put` runs before a value is sent to a host, and again if the outcome is unknown.
   std::function<void(uint32_t value, size_t host, bool unknown)> on_put = [](auto...) {};
 
   struct Read {
     uint32_t value;
-    uint64_t epoch;  // of the node
+    uint64_t epoch;  // The epoch identifies the node that served the read.
   };
-  // It reads the leading blocks that are held, each at one node.
+  // Reads the longest stored prefix of `keys`, each block from one node.
   std::vector<Read> get(const std::vector<BlockKey>& keys) {
     std::vector<Read> reads;
     if (!locate(keys, true)) return reads;
@@ -99,7 +99,7 @@ class Client : public Process {
     return existed;
   }
 
-  // Returns false if a node may get the pin later.
+  // Sets a persistent pin. Returns false if a node did not answer, and so may apply it later.
   bool pin(const BlockKey& key) {
     return std::ranges::count(apply_at(nodes_, KeyOperation::kKeep, {key}, nullptr),
                               Removal::Answer::kSilent, &Removal::Answer::result) == 0;
@@ -148,7 +148,8 @@ class Client : public Process {
     }
   }
 
-  // `on_pin` is called before the new value gets the old one's pin, and with the outcome of pin().
+  // Replaces a value. If the old value was pinned, `on_pin` is called twice: before the new value
+  // is pinned, and afterwards with the result of pin().
   Reach upsert(const BlockKey& key, uint32_t value,
                const std::function<void(std::optional<bool>)>& on_pin) {
     OneKeyUpsert io(*this, key, value, on_pin);
@@ -162,7 +163,7 @@ class Client : public Process {
   }
 
  private:
-  // A step that fails throws how far the upsert has reached.
+  // Does the I/O for an upsert of one key. A failed step throws the progress made so far.
   struct OneKeyUpsert final : UpsertIo {
     using OnPin = std::function<void(std::optional<bool>)>;
     OneKeyUpsert(Client& its_client, const BlockKey& its_key, uint32_t its_value, const OnPin& pins)
@@ -210,7 +211,8 @@ class Client : public Process {
 
   static constexpr Nanos kTimeout = 2 * kSecond, kCallTimeout = kSecond / 2;
   using Answers = std::vector<Removal::Answer>;
-  using Ledger = PinLedger<std::pair<uint64_t, uint64_t>>;  // A place is an epoch and a connection.
+  // The ledger identifies where a pin is held by (node epoch, connection number).
+  using Ledger = PinLedger<std::pair<uint64_t, uint64_t>>;
   using Values = std::vector<std::optional<uint32_t>>;
   using Nodes = std::vector<wire::ClusterNode>;
   Nanos now() const { return cluster_.now(); }
@@ -240,7 +242,8 @@ class Client : public Process {
     message.wants_membership = !is_match;
     wire::Located located;
     const Nanos began = now();
-    std::map<size_t, Nanos> read_at;  // by each master's host
+    // Maps each master's host to the time when that master last read the stored state.
+    std::map<size_t, Nanos> read_at;
     std::map<size_t, std::set<uint64_t>> admitted;
     for (const MasterHost& master : cluster_.masters) {
       if (master.process == nullptr || is_match) continue;
@@ -445,9 +448,9 @@ class Client : public Process {
   const std::string record_;
   const uint8_t replicas_;
   Connection master_;
-  size_t turn_;                                 // among the masters and their addresses
-  std::map<uint64_t, Connection> connections_;  // by epoch
-  wire::Located located_;                       // the last answer
+  size_t turn_;  // `turn_` selects which master and which of its addresses to try.
+  std::map<uint64_t, Connection> connections_;  // Connections are keyed by node epoch.
+  wire::Located located_;                       // This is the master's latest reply.
   Nodes nodes_;
   std::set<size_t> unknown_;
   bool defers_ = false;

@@ -1,4 +1,4 @@
-// A simulated cluster: its hosts, and what an operator can do to them.
+// Defines a simulated cluster's hosts, and the actions that an operator can take on them.
 #pragma once
 
 #include "cluster/master_process.h"
@@ -9,8 +9,8 @@ namespace kvstore::sim {
 class Cluster : public World {
  public:
   Cluster(uint64_t seed, StateKind state) : World(seed), etcd{state, num_hosts++} {
-    timing_for_tests.member.report_pause =
-        40 * kMillisecond;  // Idle rounds would take most of the time.
+    // Reports are spaced out, because idle ones would dominate the simulation's run time.
+    timing_for_tests.member.report_pause = 40 * kMillisecond;
   }
   ~Cluster() {
     nodes.clear();
@@ -32,7 +32,7 @@ class Cluster : public World {
     return node;
   }
 
-  // Each of these two kills the process that runs there.
+  // Both overloads of start() first kill any process that already runs on the host.
   void start(MasterHost& master) {
     log("a master of wire ", master.version, " starts on host ", master.host);
     master.process.reset();
@@ -54,7 +54,7 @@ class Cluster : public World {
         node.disk ? ", with a disk" : "", node.process->has_kept_pool ? ", with a kept pool" : "");
     take_notices();
   }
-  // Every master that runs forgets the node, as with `kvstore forget`, if it is suspect there.
+  // Removes the node, like `kvstore forget`, at every running master that considers it suspect.
   void forget(const NodeHost& node) {
     log("the operator forgets host ", node.host);
     for (const MasterHost& master : masters) {
@@ -85,7 +85,7 @@ class Cluster : public World {
     });
     return at == masters.end() ? nullptr : at->process.get();
   }
-  uint64_t under_replicated_blocks() const {  // as the leader shows them
+  uint64_t under_replicated_blocks() const {  // Returns the count that the leading master reports.
     uint64_t sum = 0;
     for (const MemberStatus& member : leader()->master->members(now()))
       sum += member.state.under_replicated_blocks;
@@ -96,7 +96,7 @@ class Cluster : public World {
     return std::ranges::any_of(nodes, is_older) || std::ranges::any_of(masters, is_older);
   }
 
-  // Promise 6 needs this.
+  // Returns whether masters store removals for absent nodes, which promise 6 depends on.
   bool owes_removals() const { return etcd.kind != StateKind::kNone && !has_older_wire(5); }
 
   FakeEtcd etcd;

@@ -1,5 +1,5 @@
-// A lower tier in memory that behaves as the SSD tier does towards a cluster: it evicts in the order of
-// use, starts held back, and outlives its process as far as its journal was written.
+// Fakes the SSD tier in memory. Like the real tier, it evicts the least recently used blocks, stays
+// offline after a start until it is released, and keeps journaled blocks across a restart.
 #pragma once
 
 #include <map>
@@ -8,16 +8,16 @@
 
 namespace kvstore::sim {
 
-// What a restart finds.
+// A FakeDisk holds the state that survives a node's restart.
 struct FakeDisk {
   struct Block {
     BlockRecord record;
     std::string digest;
     std::vector<uint8_t> bytes;
   };
-  using Blocks = std::map<uint64_t, std::shared_ptr<Block>>;  // by generation
+  using Blocks = std::map<uint64_t, std::shared_ptr<Block>>;  // Blocks are keyed by generation.
   uint64_t id = 0, capacity_bytes = 0, generation = 0;
-  Stamp youngest_evicted = 0;  // This one is for the checkers.
+  Stamp youngest_evicted = 0;  // Only the checkers read this last-access time.
   Blocks blocks{};
   std::map<std::string, uint32_t> versions{};
   std::map<std::string, wire::Label> labels{};
@@ -52,7 +52,7 @@ class FakeDiskTier final : public Tier {
       if (!index_->restore({generation}, block->record, space)) erase({generation}, false);
     }
   }
-  // This is the work of the SSD tier's thread.
+  // Does one round of the work of the SSD tier's background thread.
   void step() {
     if (std::exchange(released_, false)) go_online();
     while (online_ && bytes_ > disk_.capacity_bytes) {
@@ -63,7 +63,8 @@ class FakeDiskTier final : public Tier {
       require(index_->lose({{at->first}, 0, at->second->record}, true), "the index has each block");
     }
   }
-  // At a stop it writes what is only in DRAM, or with a kept pool what is pinned.
+  // Writes DRAM-only blocks to disk at shutdown. If the pool is preserved for a warm restart, only
+  // pinned blocks are written.
   void save(bool pool_is_kept) {
     if (disk_.is_read_only()) return;
     Blocks& blocks = node_->blocks();
@@ -189,8 +190,9 @@ class FakeDiskTier final : public Tier {
   const uint64_t membership_id_ = disk_.membership_id;
   Node* node_ = nullptr;
   TierIndex* index_ = nullptr;
-  FakeDisk::Blocks blocks_, reserved_, unwritten_;  // Of the last, null stands for an erasure.
-  std::map<std::string, uint32_t> versions_;        // not written yet
+  // A null entry in `unwritten_` is an erasure that has not been journaled yet.
+  FakeDisk::Blocks blocks_, reserved_, unwritten_;
+  std::map<std::string, uint32_t> versions_;  // These namespace versions are not journaled yet.
   uint64_t bytes_ = 0;
   Stamp next_victim_ = 0;
   bool online_ = false, released_ = false;

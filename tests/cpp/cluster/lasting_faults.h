@@ -1,5 +1,5 @@
-// The faults that do not heal by themselves. One at a time hits a healthy cluster, whose calls must
-// go on meanwhile. The calls are a fiber's.
+// Injects faults that do not heal by themselves, one at a time, into a healthy cluster. Client
+// calls must keep completing during each fault. All functions must run on a fiber.
 #pragma once
 
 #include "cluster/checkers.h"
@@ -12,7 +12,8 @@ class LastingFaults {
   LastingFaults(Cluster& cluster, Operator& by, CallsGoOn& calls)
       : cluster_(cluster), operator_(by), calls_(calls) {}
 
-  // REQUIRES: all processes run, and Cluster::owes_removals(). They run again when it returns.
+  // Injects one random fault, and returns when all processes run again.
+  // REQUIRES: all processes run, and Cluster::owes_removals() is true.
   void cause_one() {
     const size_t at = scheduler_.draw(cluster_.nodes.size());
     NodeHost& node = cluster_.nodes[at];
@@ -90,7 +91,7 @@ class LastingFaults {
     }
   }
 
-  // In the end the node returns as it was, or a new host gets its address.
+  // Takes a node away. Later it either returns unchanged, or a new host takes over its address.
   void lose(NodeHost& node) {
     if (const uint64_t way = scheduler_.draw(3); way == 0) {
       calls_.begin(text_of("host ", node.host, " falls silent"), kSilenceMax);
@@ -114,7 +115,7 @@ class LastingFaults {
     cut_off(node, 0);
   }
 
-  // Only the master is told, since so many namespaces would slow the simulated nodes down.
+  // Sends the removals only to the master, because so many namespaces would slow the nodes down.
   void remove_in_many_namespaces(const NodeHost& node) {
     cluster_.forget(node);
     const MasterHost& master = cluster_.masters.front();

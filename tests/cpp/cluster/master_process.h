@@ -1,5 +1,5 @@
-// A master's process: the real Master and its service, with a model of the Python side
-// (kvstore/master/leadership.py) and of etcd.
+// Simulates a master process. It runs the real Master and its service, with models of etcd and of
+// the Python leader election (kvstore/master/leadership.py).
 #pragma once
 
 #include "cluster/world.h"
@@ -9,7 +9,7 @@ namespace kvstore::sim {
 
 enum class StateKind : uint8_t { kNone, kFile, kEtcd };
 
-// It also stands for a state file, which is never away and has no leases.
+// FakeEtcd also models a state file, which is always reachable and has no leases.
 struct FakeEtcd {
   StateKind kind = StateKind::kNone;
   size_t host = 0;
@@ -19,9 +19,9 @@ struct FakeEtcd {
   std::map<std::string, std::string> member_records{};
   struct Lease {
     Nanos until = 0;
-    size_t nodes = 0;  // that its master hears
+    size_t nodes = 0;  // The lease's master hears from this many nodes.
   };
-  std::map<uint64_t, Lease> leases{};  // by the master's epoch
+  std::map<uint64_t, Lease> leases{};  // Leases are keyed by the master's epoch.
   uint64_t leader = 0, term = 0, restores = 0;
 
   void restore(const FakeEtcd& snapshot) {
@@ -76,9 +76,9 @@ class MasterProcess : public Process {
 
   const std::shared_ptr<Master> master;
   const uint64_t epoch = random_id().low;
-  // These are for the checkers, and so do not depend on what the master stores.
-  std::set<uint64_t> admitted;  // the epochs of the nodes that have joined it
-  Nanos read_at = 0;            // when it has last read the state
+  // The checkers use the following members, which are independent of the master's stored state.
+  std::set<uint64_t> admitted;  // The nodes of these epochs have joined this master.
+  Nanos read_at = 0;            // The master last read the stored state at this time.
   std::function<void(uint64_t node_epoch)> on_could_store = [](uint64_t) {};
 
  private:
@@ -113,7 +113,8 @@ class MasterProcess : public Process {
       if (!has_work()) world_.scheduler.wait(&has_work_, world_.now() + timing.etcd.sync);
     }
   }
-  // It is one request: what follows a success happens at etcd, and reply() comes after that.
+  // Simulates sending a request to etcd, and returns whether it arrived. On success, the caller
+  // applies the request to `etcd_` and then calls reply().
   bool reach() {
     world_.scheduler.sleep(world_.scheduler.draw_time(0, 3 * kMillisecond));
     if (etcd_.kind == StateKind::kFile ||

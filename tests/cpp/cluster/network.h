@@ -1,5 +1,5 @@
-// Connections between simulated processes. Messages are encoded in the version that both ends speak,
-// and the real services answer them. They may be late or lost, and may outlive their caller's deadline.
+// Simulates connections between processes. Messages are encoded in the negotiated wire version, and
+// the real services answer them. A message may be delayed, lost, or delivered after a timeout.
 #pragma once
 
 #include <set>
@@ -12,15 +12,15 @@ namespace kvstore::sim {
 
 enum class Result : uint8_t { kDone, kNobodyListens, kLost, kTimedOut };
 
-// What a process listens with.
+// A Listener is the simulated listening socket of a process.
 struct Listener {
-  const Process* process = nullptr;  // It is null once the listener is closed.
+  const Process* process = nullptr;  // `process` is null once the listener is closed.
   uint64_t epoch = 0;
   uint16_t version = 0;
   OpenService open;
-  std::function<void()> on_request;                         // It follows each request.
-  std::map<uint64_t, std::unique_ptr<Service>> services{};  // by connection
-  std::vector<std::function<void()>> waiting{};             // requests that have no answer yet
+  std::function<void()> on_request;  // This callback runs after each request.
+  std::map<uint64_t, std::unique_ptr<Service>> services{};  // Each connection has a service.
+  std::vector<std::function<void()>> waiting{};             // These requests await a reply.
 
   void look_again() {
     for (const auto& look : std::exchange(waiting, {})) look();
@@ -37,12 +37,12 @@ class Network {
  public:
   explicit Network(Scheduler& scheduler) : scheduler_(scheduler) {}
 
-  std::map<std::string, size_t> hosts;  // by address
+  std::map<std::string, size_t> hosts;  // Maps each address to its host.
   std::map<std::string, std::shared_ptr<Listener>> listeners;
-  // Faults, and until when each lasts.
-  std::map<std::pair<size_t, size_t>, Nanos> cut;  // between two hosts
-  std::map<std::string, Nanos> links_down;         // by address
-  std::map<size_t, Nanos> lossy;                   // by host
+  // Each of these maps gives the time at which a network fault ends.
+  std::map<std::pair<size_t, size_t>, Nanos> cut;  // The key is a pair of partitioned hosts.
+  std::map<std::string, Nanos> links_down;         // The key is an unreachable address.
+  std::map<size_t, Nanos> lossy;                   // The key is a host that loses messages.
 
   bool is_cut(size_t one, size_t other) const {
     return lasts(cut, std::pair<size_t, size_t>(std::minmax(one, other)));
@@ -70,7 +70,7 @@ class Network {
   uint64_t num_connections_ = 0;
 };
 
-// Its calls are a fiber's. It is closed after any failure.
+// A Connection is the client's end. Its calls must run on a fiber, and any failure closes it.
 class Connection {
  public:
   Connection(Network& network, size_t host, uint16_t version_max,
@@ -80,7 +80,7 @@ class Connection {
   bool is_open() const { return listener_ != nullptr; }
   uint64_t epoch() const { return listener_->epoch; }
   uint16_t version() const { return std::min(version_max_, listener_->version); }
-  uint64_t number() const { return number_; }  // It is another after each open().
+  uint64_t number() const { return number_; }  // Each open() assigns a new number.
   void close() { listener_.reset(); }
 
   Result open(const std::string& address, Nanos timeout) {
@@ -105,7 +105,7 @@ class Connection {
     return Result::kDone;
   }
 
-  // `payload` is that of the request, and then that of the answer.
+  // Sends a request and waits for the reply, whose payload replaces the request's in `payload`.
   template <class Message, class Answer>
   Result ask(const Message& message, Answer* answer, Nanos timeout,
              std::vector<uint8_t>* payload = nullptr) {
@@ -133,7 +133,7 @@ class Connection {
   }
 
  private:
-  // The server's side of a request. Its fields hold the request, and then the reply.
+  // A Call is the server's side of a request. Its fields hold the request, and later the reply.
   struct Call : std::enable_shared_from_this<Call> {
     Call(Network& over, std::shared_ptr<Listener> at, uint64_t number, size_t from, std::string to)
         : network(over),

@@ -1,5 +1,5 @@
-// A node's process: the real Node, its service and its step machines (member/agent.h). Fibers take the
-// place of the threads of member/membership.h, and the stop follows kvstore/node/process.py.
+// Simulates a node process with the real Node, its service and its state machines (member/agent.h).
+// Fibers replace the threads of member/membership.h, and shutdown mirrors kvstore/node/process.py.
 #pragma once
 
 #include <unistd.h>
@@ -12,7 +12,7 @@
 
 namespace kvstore::sim {
 
-// What outlives a node's process.
+// A NodeMachine holds the state that outlives a node's process.
 struct NodeMachine {
   size_t host = 0;
   std::vector<std::string> addresses{};
@@ -24,7 +24,7 @@ struct NodeMachine {
 
 class NodeProcess : public Process {
  public:
-  // Its restored blocks take `restoring` to come into the table.
+  // `restoring` is how long the node takes to load restored blocks into its table.
   NodeProcess(World& world, NodeMachine& machine, const std::vector<std::string>& masters,
               Nanos restoring)
       : Process{machine.host}, world_(world), machine_(machine) {
@@ -63,7 +63,7 @@ class NodeProcess : public Process {
   NodeProcess(const NodeProcess&) = delete;
   NodeProcess& operator=(const NodeProcess&) = delete;
 
-  void terminate() {  // `alive` is false once it has stopped.
+  void terminate() {  // Starts a graceful shutdown, at whose end `alive` becomes false.
     if (!std::exchange(stopping, true)) spawn([this] { stop(); });
   }
   void on_change() {
@@ -79,9 +79,9 @@ class NodeProcess : public Process {
   std::shared_ptr<Node> node;
   std::unique_ptr<Agent> agent;
   bool has_begun_empty = false;
-  bool has_restored = false;  // any block
-  bool stopping = false, has_kept_pool = false,
-       stays = true;  // The last is of a node that has stopped.
+  bool has_restored = false;  // This is true if the node restored at least one block.
+  // After a stop, `stays` says whether any block may outlive the process.
+  bool stopping = false, has_kept_pool = false, stays = true;
 
  private:
   struct MasterLink {
@@ -144,7 +144,7 @@ class NodeProcess : public Process {
       world_.scheduler.wait(nullptr, link.reporter.on_lost("", world_.now()));
     }
   }
-  // TCP notices that by its missing ACKs.
+  // Returns whether the link to a master is down, which real TCP detects by missing ACKs.
   bool is_link_down(const MasterLink& link) const {
     return world_.network.links_down[link.reporter.dial().text()] > world_.now();
   }
@@ -269,8 +269,8 @@ struct NodeHost : NodeMachine {
   NodeProcess* running() const {
     return process != nullptr && process->alive ? process.get() : nullptr;
   }
-  Nanos could_be_stored_at =
-      kNever;  // when a master could first have stored its disk, pool or process
+  // This is the earliest time at which a master could have stored this node's member record.
+  Nanos could_be_stored_at = kNever;
 };
 
 }  // namespace kvstore::sim

@@ -1,4 +1,4 @@
-// What an operator does to one host of a simulated cluster. The calls are a fiber's.
+// Implements an operator's actions on one host of a simulated cluster. They must run on a fiber.
 #pragma once
 
 #include "cluster/cluster.h"

@@ -1,7 +1,9 @@
-// What a seed draws: the set-up, the traffic and the faults. A run has rounds, and then an end:
-//
-//   storm: random faults → all heals → one planned event, such as a drain → calm → pause → checks
-//   → one lasting fault
+// Generates a cluster's configuration, traffic and faults from a seed. Each round of a run:
+// 1. injects random faults (the "storm"), and waits until all have healed;
+// 2. performs one planned event, such as a drain;
+// 3. runs without faults, pauses the traffic, and checks the cluster;
+// 4. injects one lasting fault.
+// Final checks follow the last round.
 #pragma once
 
 #include "cluster/lasting_faults.h"
@@ -10,7 +12,7 @@ namespace kvstore::sim {
 
 class Scenario {
  public:
-  // Without `num_nodes` it draws their number too. Only `promise` is checked, unless it is zero.
+  // A `num_nodes` of 0 picks a random cluster size. A `promise` of 0 checks all promises.
   Scenario(uint64_t seed, size_t num_nodes, int promise)
       : cluster(seed, mix(seed) % 8 == 0   ? StateKind::kNone
                       : mix(seed) % 8 == 1 ? StateKind::kFile
@@ -49,7 +51,8 @@ class Scenario {
   Cluster cluster;
   std::optional<Failure> failure;
   size_t history_end = SIZE_MAX;
-  uint64_t num_calls = 0, num_returned = 0;  // of removals, clears, unpins and upserts
+  // These counters cover removals, clears, unpins and upserts.
+  uint64_t num_calls = 0, num_returned = 0;
 
  private:
   static constexpr int kRounds = 4;
@@ -77,7 +80,8 @@ class Scenario {
     const size_t num_masters = cluster.etcd.kind == StateKind::kEtcd ? 1 + scheduler_.draw(3) : 1;
     const bool mixed = scheduler_.chance(15),
                has_quota = cluster.etcd.kind != StateKind::kNone && scheduler_.chance(20);
-    const auto oldest = static_cast<uint16_t>(2 + scheduler_.draw(3));  // of the wires in a mix
+    // A mixed-version cluster uses `oldest` as its lowest wire version.
+    const auto oldest = static_cast<uint16_t>(2 + scheduler_.draw(3));
     const auto disks = static_cast<unsigned>(50 * scheduler_.draw(3)),
                pools = static_cast<unsigned>(50 * scheduler_.draw(3));
     const auto policy =
@@ -148,7 +152,7 @@ class Scenario {
     }
   }
 
-  // A chat saves its turns block by block, after a head that is long enough to be registered.
+  // A chat saves its turns block by block, after a prefix that is long enough to be registered.
   void run_chat(Client& client) {
     uint32_t block = 0;
     client.on_put = [&](uint32_t, size_t host, bool) { copies_.on_put(block, host); };
@@ -163,7 +167,7 @@ class Scenario {
     }
   }
 
-  // A session pins and unpins blocks that also have kept pins.
+  // A session pins and unpins blocks that also have persistent pins.
   void run_pinner(Client& client) {
     uint32_t block = 0;
     client.on_put = [&](uint32_t, size_t host, bool) { copies_.on_put(block, host); };
@@ -261,7 +265,7 @@ class Scenario {
       LastingFaults(cluster, operator_, calls_).cause_one();
     }
     paused_ = true;
-    // An order that a tombstone has failed is tried again until that is gone.
+    // A copy that a tombstone rejects is retried until the tombstone expires, so wait that long.
     scheduler_.sleep(4 * timing.copies.copy_ttl + timing.master.rescan_max + 10 * kSecond);
     copies_.at_the_end(5 * kSecond);
     check_indexes(cluster, fail_);
@@ -269,7 +273,7 @@ class Scenario {
     ended_ = true;
   }
 
-  // It returns when every fault has healed, and all processes run.
+  // Injects random faults, and returns when all have healed and all processes run.
   void storm() {
     std::vector<Scheduler::FiberPtr> faults;
     for (uint64_t left = 1 + scheduler_.draw(6); left > 0; --left, sleep(0, 6 * kSecond)) {
@@ -370,7 +374,7 @@ class Scenario {
     }
   }
 
-  // One thing happens to a healthy cluster, perhaps while another node restarts.
+  // Applies one planned event to a healthy cluster, possibly while another node restarts.
   void plan_one_event() {
     NodeHost& node = any(cluster.nodes);
     NodeHost& restarts = any(cluster.nodes);
@@ -421,7 +425,8 @@ class Scenario {
   uint8_t replicas_ = 1;
   bool by_age_ = true, paused_ = false, ended_ = false;
   Nanos chain_pause_ = 0;
-  uint32_t first_chains_ = 0, num_chains_ = 0;  // The first ones fill the cluster quickly.
+  // The first `first_chains_` chains are put quickly, to fill the cluster.
+  uint32_t first_chains_ = 0, num_chains_ = 0;
 };
 
 }  // namespace kvstore::sim

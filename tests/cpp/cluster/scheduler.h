@@ -1,5 +1,5 @@
-// Virtual time, and fibers that stand for the threads of simulated processes. One fiber runs at a
-// time, until it waits, so a seed gives the same history each time.
+// Provides virtual time, and fibers that replace the threads of simulated processes. Only one fiber
+// runs at a time, until it waits, so a seed always produces the same history.
 #pragma once
 
 #include <sanitizer/asan_interface.h>
@@ -29,13 +29,14 @@ class Scheduler {
     std::function<void()> body;
     std::unique_ptr<char[]> stack;
     ucontext_t own{}, caller{};
-    const void* caller_stack = nullptr;  // These two are for the address sanitizer.
+    const void* caller_stack = nullptr;  // AddressSanitizer needs the bounds of the caller's stack.
     size_t caller_stack_bytes = 0;
-    uint64_t turn = 0;  // A wake-up for an earlier turn is ignored.
+    uint64_t turn = 0;  // `turn` numbers the fiber's waits, so that stale wake-ups are ignored.
     bool cancelled = false, done = false;
   };
   using FiberPtr = std::shared_ptr<Fiber>;
-  using Signal = std::map<uint64_t, std::pair<FiberPtr, uint64_t>>;  // who waits, in which turn
+  // A Signal lists the waiting fibers, each with the number of its current wait.
+  using Signal = std::map<uint64_t, std::pair<FiberPtr, uint64_t>>;
 
   explicit Scheduler(uint64_t seed) : random_(seed), state_{1'000 * kSecond, mix(seed)} {
     simulated = &state_;
@@ -71,7 +72,7 @@ class Scheduler {
     wake(fiber, 0, now());
     return fiber;
   }
-  // It unwinds the fiber's stack at once. REQUIRES: the fiber does not run.
+  // Unwinds the fiber's stack immediately. REQUIRES: the fiber is not the running one.
   void cancel(const FiberPtr& fiber) {
     fiber->cancelled = true;
     if (fiber->stack != nullptr) resume(fiber);
@@ -79,7 +80,7 @@ class Scheduler {
     fiber->body = nullptr;
   }
 
-  // ---- of a fiber
+  // ---- Calls that must run on a fiber
   void sleep(Nanos time) { wait(nullptr, now() + time); }
   void wait(Signal* signal, Nanos until) {
     Fiber& self = *running_;
@@ -132,7 +133,7 @@ class Scheduler {
     end_switch(nullptr, &self.caller_stack, &self.caller_stack_bytes);
     try {
       self.body();
-    } catch (const Cancelled&) {  // NOLINT(bugprone-empty-catch): it has served to unwind.
+    } catch (const Cancelled&) {  // NOLINT(bugprone-empty-catch): Cancelled only unwinds the stack.
     }
     self.done = true;
     leave(self);
@@ -154,7 +155,8 @@ class Scheduler {
   static inline FiberPtr running_;
   std::mt19937_64 random_;
   Simulated state_;
-  std::multimap<Nanos, std::function<void()>> events_;  // Those of one time keep their order.
+  // Events with the same time run in insertion order.
+  std::multimap<Nanos, std::function<void()>> events_;
   uint64_t num_waits_ = 0;
 };
 

@@ -1,4 +1,4 @@
-// What all simulated processes share: time, the network, the history, and who watches.
+// Holds what all simulated processes share: time, the network, the event log and checker hooks.
 #pragma once
 
 #include <sstream>
@@ -9,11 +9,11 @@
 
 namespace kvstore::sim {
 
-inline constexpr uint64_t kLength = 8 << 10;               // of every block
-inline constexpr uint32_t kSlots = kFrameBytes / kLength;  // in a node's DRAM
+inline constexpr uint64_t kLength = 8 << 10;               // Every block has this many bytes.
+inline constexpr uint32_t kSlots = kFrameBytes / kLength;  // A node's DRAM holds this many blocks.
 
-inline constexpr uint32_t kObjects =
-    24;  // The blocks below are removed and upserted; others are KV.
+// Blocks numbered below kObjects are removed and upserted. All others are immutable KV blocks.
+inline constexpr uint32_t kObjects = 24;
 
 inline std::string text_of(const auto&... parts) {
   std::ostringstream text;
@@ -21,7 +21,7 @@ inline std::string text_of(const auto&... parts) {
   return std::move(text).str();
 }
 
-// A namespace's record (docs/block-format.md), with a model and a tenant.
+// Returns a namespace record (docs/block-format.md) with `name` as both model and tenant.
 inline std::string record_of(const std::string& name) {
   std::string record = "kvstore.namespace\x01";
   for (char field = 1; field <= 10; ++field) {
@@ -39,7 +39,7 @@ class World {
   struct Line {
     Nanos time;
     std::string text;
-    std::optional<uint32_t> block;  // if it is about one only
+    std::optional<uint32_t> block;  // `block` is set if the line concerns a single block.
   };
   void log(const auto&... parts) { history.push_back({now() - began, text_of(parts...), {}}); }
   void log_block(uint32_t block, const auto&... parts) {
@@ -61,13 +61,13 @@ class World {
   struct Copy {
     uint32_t block, value;
     wire::CopyReason reason;
-    uint64_t source;  // its epoch
-    size_t to;        // a host
+    uint64_t source;  // This is the source node's epoch.
+    size_t to;        // This is the destination host.
   };
   std::vector<std::function<void(const Copy&)>> on_copy;
-  std::function<void(uint32_t block, size_t host)> on_erase = [](uint32_t, size_t) {
-  };  // after a drain
-  uint64_t num_ordered = 0;  // keys
+  // `on_erase` runs when a node erases a block that it has drained.
+  std::function<void(uint32_t block, size_t host)> on_erase = [](uint32_t, size_t) {};
+  uint64_t num_ordered = 0;  // The masters have ordered copies of this many keys.
 };
 
 }  // namespace kvstore::sim
