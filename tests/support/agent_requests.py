@@ -1,4 +1,4 @@
-"""An agent's requests in each dialect, with tools, their calls and results, and a format."""
+"""Defines sample agent requests for each API dialect, with tool calls and a response format."""
 
 SCHEMA = {"type": "object", "properties": {"path": {"type": "string", "description": "in-schema"}}}
 FORMAT = {"type": "object", "properties": {"in-format": {"type": "string"}}}

@@ -1,4 +1,4 @@
-"""Arrays to describe, and objects that show an array in one way only."""
+"""Provides test arrays, and wrappers that expose an array through a single protocol."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ Array = np.ndarray[Any, Any]
 
 
 def counted(*shape: int, dtype: str = "uint16") -> Array:
-    """Items 0, 1, 2, ..., so that neighbours differ."""
+    """Returns an array of 0, 1, 2, ..., so that neighbouring items differ."""
     return np.arange(np.prod(shape), dtype=np.int64).astype(dtype).reshape(shape)
 
 
@@ -21,7 +21,7 @@ def contents(buffers: Buffers) -> list[bytes]:
 
 
 def rows_of(a: Array) -> list[Array]:
-    return [a[i : i + 1] for i in range(len(a))]  # a[i] of one dimension would be a number
+    return [a[i : i + 1] for i in range(len(a))]  # For a 1-D array, a[i] would be a scalar.
 
 
 def piece_of(item: Array) -> tuple[int, int]:
@@ -29,7 +29,7 @@ def piece_of(item: Array) -> tuple[int, int]:
 
 
 class OnlyInterface:
-    """Shows an array by `__array_interface__` alone."""
+    """Exposes an array only through `__array_interface__`."""
 
     def __init__(self, of: Array) -> None:
         self.of = of
@@ -37,7 +37,7 @@ class OnlyInterface:
 
 
 class OnlyDlpack:
-    """Shows an array or tensor by DLPack alone."""
+    """Exposes an array or tensor only through DLPack."""
 
     def __init__(self, of: Any, device: tuple[int, int] = (1, 0)) -> None:
         self.of = of
@@ -52,7 +52,7 @@ class OnlyDlpack:
 
 @st.composite
 def strided_arrays(draw: st.DrawFn) -> Array:
-    """Views by slicing, stepping back and transposing; in some, one array repeats."""
+    """Generates sliced, reversed, transposed and sometimes broadcast views of an array."""
     shape = draw(st.lists(st.integers(1, 5), min_size=1, max_size=4))
     view = counted(*shape, dtype=draw(st.sampled_from(["uint8", "float16", "int32", "complex64"])))
     cuts = []

@@ -1,7 +1,7 @@
-"""What the store's tests build on: small stores that must end clean, self-proving blocks.
+"""Provides small stores that are checked for leaks, and self-verifying test blocks.
 
-A block's words name its number, its generation and their place (`kvstore.replay.checkers`), so that
-a mix of two blocks, a shift, a cut or zero fill shows.
+Each word of a block encodes the block's number, its generation and the word's position
+(`kvstore.replay.checkers`). This exposes mixed, shifted, truncated or zeroed data.
 """
 
 import os
@@ -24,14 +24,14 @@ from kvstore.replay.checkers import check_payload, make_payload
 Bytes = npt.NDArray[np.uint8]
 
 MIB = 1 << 20
-ANY = kvstore.BlockSpec("any", block_bytes=None)  # opaque, blocks of any size
+ANY = kvstore.BlockSpec("any", block_bytes=None)  # This spec accepts opaque blocks of any size.
 
 
 @contextmanager
 def opened(
     spec: kvstore.BlockSpec = ANY, *, dram: int = 8 * MIB, **options: Any
 ) -> Iterator[kvstore.Store]:
-    """A populated store. At the end of the test nothing is held and the accounts agree."""
+    """Yields an embedded store with a pre-faulted pool, and checks for leaks on exit."""
     with kvstore.open(spec, dram=dram, **options) as store:
         assert store.settle(60)
         yield store
@@ -55,7 +55,7 @@ def block(number: int, num_bytes: int, generation: int = 0) -> Bytes:
 
 
 def blocks(numbers: Sequence[int], num_bytes: int, generation: int = 0) -> Bytes:
-    """(n, num_bytes)"""
+    """Returns self-verifying blocks as an array of shape (len(numbers), num_bytes)."""
     return make_payload(list(numbers), num_bytes, generation=generation)
 
 
@@ -65,9 +65,9 @@ def is_block(got: Any, number: int, generation: int = 0) -> bool:
 
 
 def fill(store: kvstore.Store, block_bytes: int = MIB, prefix: str = "full") -> list[str]:
-    """Fills the pool with blocks 0, 1, ... that fit it without rest; their names.
+    """Fills the pool completely with blocks 0, 1, ..., and returns their names.
 
-    Few and large, so that background eviction wants no reserve (a sixteenth) of them.
+    There must be fewer than 16 blocks, or background eviction would free a sixteenth of them.
     """
     count = store.usage().capacity_bytes // block_bytes
     assert count < 16
@@ -78,14 +78,14 @@ def fill(store: kvstore.Store, block_bytes: int = MIB, prefix: str = "full") -> 
 
 
 def resident() -> dict[str, int]:
-    """Resident memory of this process, in bytes: RssAnon, RssFile, RssShmem."""
+    """Returns this process's RssAnon, RssFile and RssShmem in bytes."""
     lines = Path("/proc/self/status").read_text().splitlines()
     found = [line.replace(":", "").split() for line in lines if line.startswith("Rss")]
     return {name: int(kib) << 10 for name, kib, _ in found}
 
 
 def in_a_forked_child(work: Callable[[], object], timeout_s: float = 20) -> int:
-    """Runs it in a fork of this process; the child's exit code, 0 if it neither raised nor hung."""
+    """Runs `work` in a forked child. Returns the exit code, which is 0 unless it raised or hung."""
     pid = os.fork()
     if pid == 0:
         code = 1
@@ -123,15 +123,15 @@ def run_python(
 def same_package(
     environment: Mapping[str, str] = os.environ, package: Path | None = None
 ) -> dict[str, str]:
-    """An environment in which Python finds these builders, and the package that is tested here or
-    the one in the folder `package`.
+    """Returns an environment whose PYTHONPATH has tests/support and the kvstore under test.
+    `package` selects the kvstore in another folder.
     """
     path = [str(package or Path(kvstore.__file__).parents[1]), str(Path(__file__).parent)]
     return {**environment, "PYTHONPATH": os.pathsep.join(path)}
 
 
 def write_private(path: Path, text: str, mode: int = 0o600) -> Path:
-    """A file of that text, by default for its owner alone."""
+    """Writes a file that, by default, only its owner can access."""
     path.write_text(text)
     path.chmod(mode)
     return path

@@ -1,7 +1,7 @@
-"""Clients that run beside a cluster's faults, and check all that they read.
+"""Provides clients that run while faults are injected into a cluster, and verify all reads.
 
-Each has a thread of its own, which calls `step` at a steady pace. Failed calls are counted.
-What must never happen is counted under the names in NEVER.
+Each client has a thread that calls `step` at a steady pace. Failed calls are counted, and
+correctness violations are counted under the names in NEVER.
 """
 
 import itertools
@@ -27,7 +27,7 @@ class Workload:
 
     def __init__(self):
         self.counts = Counter()
-        self.lock = threading.Lock()  # It is held during a step, and guards all members.
+        self.lock = threading.Lock()  # The lock guards all members, and is held during a step.
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
 
@@ -55,7 +55,7 @@ class Workload:
             pause_s = max(began + self.period_s - time.monotonic(), 0.002)
 
     def read(self, store, keys, numbers):
-        """Returns the numbers of the blocks that came."""
+        """Reads and verifies blocks, and returns the numbers of those that were found."""
         out = np.zeros((len(numbers), BLOCK_BYTES), np.uint8)
         statuses = zip(numbers, store.get(keys, out), out, strict=True)
         came = {number: got for number, status, got in statuses if status is kvstore.Status.OK}
@@ -65,20 +65,20 @@ class Workload:
 
 
 def chain_of(store, chain):
-    """Returns its keys, and the numbers of its blocks."""
+    """Returns a chain's keys and block numbers."""
     first = chain * CHAIN_BLOCKS
     return store.keys([chain + 1] * 16 * CHAIN_BLOCKS), range(first, first + CHAIN_BLOCKS)
 
 
 class Prompts(Workload):
-    """Puts new prompts for ever, which keeps the tiers full, and reads each once more.
+    """Keeps the tiers full by putting new prompts, and reads each prompt again later.
 
-    At this pace a block outlives the pauses between its reads several times over, also with a node
-    less. So the traffic needs no copy of its own, and each one is owed to a fault.
+    At this pace, blocks stay cached several times longer than the interval between their reads,
+    even with one node down. Any copy between nodes is therefore caused by a fault, not by traffic.
     """
 
     period_s = 0.75
-    READ_AFTER = 8  # prompts
+    READ_AFTER = 8  # A prompt is read again after this many newer prompts.
 
     def __init__(self, store, first):
         super().__init__()
@@ -132,7 +132,7 @@ class Documents(Workload):
 
 
 class Removals(Workload):
-    """Removes blocks of all ages, and looks for them with another client."""
+    """Removes blocks of all ages, and checks with a second client that they stay removed."""
 
     AT_ONCE, LIVE, LOOKED_AT = 4, 160, 256
 
@@ -146,7 +146,7 @@ class Removals(Workload):
         new = list(itertools.islice(self._numbers, self.AT_ONCE))
         self._writer.put(list(map(str, new)), blocks(new, BLOCK_BYTES), chain=False)
         self._live += new[1:]
-        # The old ones have reached an SSD, and the new one may still be on its way to the index.
+        # The old blocks are on SSD by now, while the new one may not be indexed yet.
         doomed = [new[0], *(self._live.popleft() for _ in range(len(self._live) - self.LIVE))]
         self._look_for(self._removed[-self.LOOKED_AT :])
         self._writer.remove(list(map(str, doomed)))

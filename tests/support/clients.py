@@ -1,6 +1,6 @@
-"""Each way to write blocks, and the reads that go with it, behind the same calls.
+"""Wraps each of the store's write APIs, and its matching reads, in one common interface.
 
-A client deals with one prompt. The prompt's number is in its keys and in every word of its blocks.
+Each client handles one prompt, whose number is encoded in its keys and in every payload word.
 """
 
 import builders
@@ -23,10 +23,10 @@ def shaped(payload):
 
 
 class Put:
-    """`put`, and a read under the leases of a match. The other ways replace some of its calls."""
+    """Writes with `put`, and reads through a prefix match. Subclasses use the other APIs."""
 
-    result = None  # of the latest write, where it has a PutResult
-    groups = 1  # A prompt has a block in each for every BLOCK_TOKENS.
+    result = None  # This is the latest write's PutResult, if the API returns one.
+    groups = 1  # A prompt has one block per KV group for every BLOCK_TOKENS tokens.
 
     @staticmethod
     def spec(tenant):
@@ -46,19 +46,20 @@ class Put:
         return builders.blocks(range(first, first + self.blocks), BLOCK_BYTES, generation)
 
     def write(self, first=0, end=None, *, generation=0, node=""):
-        """Writes the blocks from `first` to `end`, and fails unless all are held afterwards.
-        Returns how many it has stored, or None if this way does not tell.
+        """Writes the blocks from `first` to `end`, and fails unless all are stored afterwards.
+
+        Returns the number of newly stored blocks, or None if the API does not report it.
         """
         self.memory[:] = self.payload(generation)
         return self._write(first, end or self.blocks, node)
 
     def read(self, generation=0):
-        """Matches and loads as an engine does. Returns how many blocks came, all of them right."""
+        """Matches, loads and verifies the prompt. Returns the number of blocks loaded."""
         self.memory[:] = 0
         return self._verified(self._read(), generation)
 
     def get(self, generation=0):
-        """The same without a match."""
+        """Loads and verifies the prompt without a match. Returns the number of blocks loaded."""
         self.memory[:] = 0
         return self._verified(self._get(), generation)
 
@@ -99,7 +100,7 @@ class Put:
 
 
 class Async(Put):
-    """Its put cannot name a node."""
+    """Uses the asynchronous API, whose put cannot target a specific node."""
 
     def match(self):
         return self.store.match_async(self.keys).wait().blocks
@@ -129,7 +130,7 @@ class Writing(Put):
 
 
 class Paged(Put):
-    """Page i of its cache is block i of its memory."""
+    """Uses a paged cache, in which page i is block i of `memory`."""
 
     def __init__(self, store, prompt, blocks):
         super().__init__(store, prompt, blocks)
@@ -159,8 +160,8 @@ class Layers(Paged):
 
 
 class Groups(Put):
-    """A full group has the even pages, and a window the odd ones. The window is longer than any
-    prompt, since a full store may evict at once what a window has passed.
+    """Uses two KV groups: full attention on even pages, and a sliding window on odd pages. The
+    window exceeds every prompt, because a full store may evict blocks outside it immediately.
     """
 
     groups = 2
@@ -206,7 +207,7 @@ class Groups(Put):
 
 
 class Mooncake(Put):
-    """It has `store` only for the options to follow, and for the calls that Mooncake lacks."""
+    """Uses Mooncake's API. `store` only supplies the options, and the calls that Mooncake lacks."""
 
     @staticmethod
     def spec(tenant):
@@ -234,13 +235,13 @@ class Mooncake(Put):
         assert self.api.put_batch(self.keys, self.payload(), self._config(with_hard_pin=True)) == 0
 
     def pin(self, _keys):
-        """Its put has pinned them."""
+        """Does nothing, because the put has already pinned the blocks."""
 
     def remove(self, _keys):
         return self.api.batch_remove(self.keys).count(0)
 
     def upsert(self, generation):
-        """Returns Mooncake's code."""
+        """Replaces the blocks, and returns Mooncake's status code."""
         return self.api.upsert_batch(self.keys, self.payload(generation), self._config())
 
     def _config(self, **fields):

@@ -1,4 +1,4 @@
-"""The `kvstore` command in a process of its own."""
+"""Lets tests run the `kvstore` command in a separate process."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ def environment(**changes: str) -> dict[str, str]:
 
 
 def run_process(*arguments: object, **variables: str) -> subprocess.CompletedProcess[str]:
-    """The command in a process of its own."""
+    """Runs `kvstore` with extra environment `variables`, and captures its output."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     words = ["-m", "kvstore", *arguments]
     with WarmPython(words, env=same_package(environment(**variables)), **pipes) as process:

@@ -1,7 +1,7 @@
-"""A running store with one value of each feature (features.py), and its operator's view of it.
+"""Deploys a store with one combination of the features in features.py, and inspects its state.
 
-The operator has the cluster's token and asks each node by itself, so what it sees there does not
-depend on the client or the index that a test examines.
+Inspection uses the cluster's token and queries each node directly, so it does not depend on the
+client or the index under test.
 """
 
 import itertools
@@ -25,14 +25,14 @@ import kvstore
 from kvstore.cli.main import app
 
 DRAM_MIB, SSD_MIB = 8, 16
-HOSTS = ("", "b", "c")  # The clients run on the first.
+HOSTS = ("", "b", "c")  # The clients run on the first host.
 SECRET, TENANT = "the token of this cluster", "alice"
 FILLER = kvstore.BlockSpec("filler", block_bytes=BLOCK_BYTES)
 PATIENT = {"timeout_s": CALL_TIMEOUT_S, "match_timeout_s": CALL_TIMEOUT_S}
-# Counts and orders come sooner, and a busy machine makes no node slow.
+# These settings speed up heartbeats and copy orders, and disable slow-node detection.
 TIMING = {"heartbeat": 0.05, "orders_poll": 0.05, "slow_call": 3600}
 
-# A feature that has no meaning in a row is None there.
+# A Row is one combination of features, with None for those that do not apply.
 Row = namedtuple("Row", FEATURES)  # noqa: PYI024 - FEATURES has the fields
 
 
@@ -44,7 +44,7 @@ def command(*words):
 
 
 class Member:
-    """One node, or the embedded store. `name` is its address in a cluster."""
+    """A Member is one node or the embedded store. In a cluster, `name` is the node's address."""
 
     def __init__(self, store, process=None, name=""):
         self.store, self.process, self.name = store, process, name
@@ -56,7 +56,7 @@ class Member:
 
 
 class Deployment(ExitStack):
-    """Nothing runs until `start`."""
+    """Owns the processes and stores for one combination of features. `start` launches them."""
 
     def __init__(self, row, folder):
         super().__init__()
@@ -107,7 +107,7 @@ class Deployment(ExitStack):
         return {"policy": self.row.policy, **(ssd if self.row.ssd == "ssd" else {})}
 
     def _node_options(self, host):
-        """Returns them, and the node's name."""
+        """Returns the options and the name for a node on `host`."""
         if self.row.transport == "ucx":
             self.enter_context(pytest.MonkeyPatch.context()).setenv("KVSTORE_UCX", "1")
         paths = [self._reserve("127.0.0.1")]
@@ -119,7 +119,7 @@ class Deployment(ExitStack):
         return options, paths[0]
 
     def _reserve(self, host):
-        """An address that only a node of this test can listen on. Until then it refuses."""
+        """Reserves an address, which refuses connections until this test's node listens on it."""
         bound = self.enter_context(socket.socket())
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         bound.bind((host, 0))
@@ -127,7 +127,8 @@ class Deployment(ExitStack):
 
     def _member(self, node, name):
         if self.row.transport == "ucx":
-            Path(node.path).unlink()  # Else a cluster's client would share the node's memory.
+            # Without the unix socket, clients cannot choose shared memory over UCX.
+            Path(node.path).unlink()
         options = {"token": self._token, "transport": "tcp", **PATIENT}
         return Member(kvstore.connect(node.address, self.spec, **options), node, name)
 
@@ -150,7 +151,7 @@ class Deployment(ExitStack):
         return next(self._numbers)
 
     def client(self, prompt, blocks, **options):
-        """A new one, with the row's transport, token, replicas and way."""
+        """Returns a new client with this deployment's transport, token, replicas and write API."""
         row = self.row
         if row.store == "embedded":
             store = self.members[0].store.attach(self.spec)
@@ -168,7 +169,7 @@ class Deployment(ExitStack):
             assert member.store.settle(60)
 
     def push(self, mib, members=None):
-        """Puts so much into each node, in blocks that nobody reads."""
+        """Puts `mib` MiB of filler blocks into each node."""
         blocks = np.ones((MIB // BLOCK_BYTES, BLOCK_BYTES), np.uint8)
         for member in members or self.members:
             for _ in range(mib):
@@ -178,8 +179,8 @@ class Deployment(ExitStack):
             assert member.store.settle(60)
 
     def flood(self, members=None, *, between=lambda: None, done=None):
-        """Pushes until `done`, or else until each node has lost from all its tiers a mark, which
-        is a block that was put just now. Calls `between` after each quarter of the DRAM.
+        """Puts filler blocks until `done()`, or by default until each node has evicted a new marker
+        block from all tiers. Calls `between` after each quarter of the DRAM size.
         """
         members, mark = members or self.members, [f"{next(self._numbers)}"]
         for member in members:
@@ -195,16 +196,16 @@ class Deployment(ExitStack):
     # ---- what the operator sees
 
     def holders(self):
-        """How many nodes hold each of the clients' blocks."""
+        """Returns the number of nodes that hold each block, not counting filler blocks."""
         return Counter(block.key for member in self.members for block in member.store.list())
 
     def pinned(self):
-        """How many nodes have pinned each of them."""
+        """Returns the number of nodes that have pinned each block."""
         listed = (block for member in self.members for block in member.store.list())
         return Counter(block.key for block in listed if block.pinned)
 
     def indexed(self):
-        """How many nodes hold each of them, as far as the master knows."""
+        """Returns the number of nodes that hold each block according to the master's index."""
         return {key: len(self._cluster.match_prefix([key]).by_node) for key in self.holders()}
 
     def ask(self, tool):

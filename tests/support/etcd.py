@@ -1,4 +1,4 @@
-"""A real etcd on loopback."""
+"""Runs a real etcd server on loopback."""
 
 import json
 import shutil
@@ -16,7 +16,7 @@ DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class EtcdProcess(Server):
-    """It skips the test where there is no etcd, and keeps its data when it is started again."""
+    """Runs etcd, whose data survives restarts. Skips the test if etcd is not installed."""
 
     def __init__(self, folder: Path, *flags: str) -> None:
         if shutil.which("etcd") is None:

@@ -1,7 +1,7 @@
-"""Two hosts with a management NIC (0) and fast ones, and between them a router or a switch.
+"""Simulates two hosts, each with a management NIC (0) and fast NICs, on a router or a switch.
 
-As in links.py, the program is the near host. NIC n is `near{n}` here, and `far{n}` there.
-Each host's default route takes NIC 0.
+As in links.py, this program is the near host. NIC n is `near{n}` on it, and `far{n}` on the other
+host. Both default routes use NIC 0.
 """
 
 import json
@@ -48,7 +48,7 @@ class Fabric(Links):
                 self.bring_up(n, host)
 
     def bring_up(self, n: int, host: int = 1) -> None:
-        """A link loses its routes when it goes down, so it gets them here."""
+        """Brings a link up, and adds its routes, which the kernel drops when a link goes down."""
         nic, far = f"far{n}" if host == 2 else f"near{n}", host == 2
         way = f"dev {nic}" if "flat" in self.routing else f"via 10.{n}.{host}.1"
         run(f"ip link set {nic} up", far=far)

@@ -1,4 +1,4 @@
-"""An engine for the conductor's tests: a real HTTP server that can be made to fail on the way."""
+"""Fakes an inference engine for the conductor's tests, as an HTTP server with fault injection."""
 
 from __future__ import annotations
 
@@ -16,37 +16,42 @@ from kvstore.conductor.options import ServeOptions
 from kvstore.conductor.serve import Proxy
 from kvstore.daemon.log import Log
 
-PROMPT = list(range(1000, 1640))  # 40 blocks
+PROMPT = list(range(1000, 1640))  # The prompt has 40 blocks.
 HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5")
 
 
 class FakeEngine:
-    """Speaks as much of OpenAI's API as the proxy needs; its tokens are its own name."""
+    """Implements the part of OpenAI's API that the proxy needs, and outputs its name as tokens."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.asked = self.served = 0
-        self.broken = ""  # "refuses": status 500; "cuts": the connection; "hangs": before any byte
-        self.left = 0  # clients that did not wait for their answer
-        self.gate = asyncio.Event()  # answers come through it
+        # `broken` selects a fault, such as "refuses" (status 500), "cuts" (disconnects) or "hangs".
+        self.broken = ""
+        self.left = 0  # This many clients disconnected before their response was complete.
+        self.gate = asyncio.Event()  # Responses are held back while this event is clear.
         self.gate.set()
-        self.eager = False  # the first token does not wait for it
-        self.models: dict[str, str | None] = {"m": None}  # and whose adapter each is
-        self.card: dict[str, Any] = {}  # what else it says of each
-        self.metrics = ""  # its page
-        self.key = ""  # that it wants for all but its health and its metrics
-        self.seen: list[tuple[web.Request, Any]] = []  # requests with their bodies
+        self.eager = False  # If true, the first token does not wait for `gate`.
+        # `models` maps each served name to its base model, or to None if it is not a LoRA adapter.
+        self.models: dict[str, str | None] = {"m": None}
+        self.card: dict[str, Any] = {}  # /v1/models adds these fields to each model.
+        self.metrics = ""  # /metrics returns this text.
+        self.key = ""  # If set, this API key is required except for /health and /metrics.
+        self.seen: list[tuple[web.Request, Any]] = []  # Requests are recorded with their bodies.
         self.tokenized: list[Any] = []
-        self.says = b""  # the whole of each answer of /v1/responses and /v1/messages, if not empty
-        self.announces: dict[str, Any] = {}  # in the place of its usual answer to a prefill
-        self.responses: list[str] = []  # that it holds
-        self.holds_responses = True  # Otherwise it answers /v1/responses like a completion.
-        self.usage: dict[str, Any] = {}  # at the end of its answers, if not empty
-        self.shows_sleep = ""  # where it says that its gate is shut: "metrics", or a page's name
-        self.on_wait: Callable[[], None] = lambda: None  # A request finds its gate shut.
-        self.paths: list[str] = []  # of all that it was asked
-        self.runner: web.AppRunner  # once it is served
-        self._port: socket.socket | None = None  # held while it does not listen
+        self.says = b""  # If set, /v1/responses and /v1/messages return exactly these bytes.
+        self.announces: dict[str, Any] = {}  # These fields override those of a prefill response.
+        self.responses: list[str] = []  # These are the ids of the stored responses.
+        self.holds_responses = True  # If false, /v1/responses is answered like a completion.
+        self.usage: dict[str, Any] = {}  # If set, responses end with these usage counts.
+        # `shows_sleep` names the endpoint, such as "metrics", that reports a closed gate as sleep.
+        self.shows_sleep = ""
+        # `on_wait` is called when a request has to wait for `gate`.
+        self.on_wait: Callable[[], None] = lambda: None
+        self.paths: list[str] = []  # The URL path of every request is recorded here.
+        self.runner: web.AppRunner  # The runner is set when the server starts.
+        # This socket reserves the port while the engine is not listening.
+        self._port: socket.socket | None = None
         self.app = web.Application(middlewares=[self._let_in], client_max_size=64 << 20)
         for path in ("completions", "embeddings", "chat/completions", "messages"):
             self.app.router.add_post(f"/v1/{path}", self._complete)
@@ -62,7 +67,7 @@ class FakeEngine:
         self.app.router.add_route("*", "/{path:.*}", self._other)
 
     async def stop_listening(self) -> None:
-        """Its connections end, and new ones are refused."""
+        """Closes the engine's connections, and refuses new ones."""
         address = self.runner.addresses[0]
         for site in self.runner.sites:
             await site.stop()
@@ -128,7 +133,8 @@ class FakeEngine:
             return web.Response(status=500, text="too much")
         if broken.isdigit():
             return web.Response(status=int(broken), text="no such thing")
-        if broken.startswith("regrets"):  # as vLLM does, whose status 200 is already on its way
+        # Like vLLM, this reports an error inside a stream whose status 200 was already sent.
+        if broken.startswith("regrets"):
             error = json.dumps({"error": {"message": "dead", "code": int(broken[8:] or 500)}})
             said = f"data: {error}\n\ndata: [DONE]\n\n"
             return web.Response(text=said, content_type="text/event-stream")
@@ -163,14 +169,14 @@ class FakeEngine:
         self.seen.append((request, body))
         if (failure := self._failure(request, self.broken or body.get("causes", ""))) is not None:
             return failure
-        if self.broken == "dies":  # within its answer
+        if self.broken == "dies":  # The engine disconnects in the middle of its response.
             answer = web.StreamResponse()
             await answer.prepare(request)
             await answer.write(b"data: half")
             assert request.transport is not None
             request.transport.close()
             return answer
-        if self.broken == "freezes":  # within its answer, and altogether
+        if self.broken == "freezes":  # The whole engine hangs in the middle of its response.
             answer = web.StreamResponse()
             await answer.prepare(request)
             await answer.write(b"data: half")
@@ -225,7 +231,7 @@ class FakeEngine:
 
     async def _health(self, _: web.Request) -> web.Response:
         await asyncio.sleep(3600 if self.broken == "hangs" else 0)
-        if self.card.get("owned_by") == "sglang":  # Its check waits for the next token.
+        if self.card.get("owned_by") == "sglang":  # SGLang's health check waits for a token.
             await self.gate.wait()
         return web.Response(status=503 if self.broken == "unwell" else 200)
 
@@ -237,7 +243,7 @@ class FakeEngine:
 
 
 async def start(app: web.Application, host: str = "127.0.0.1") -> tuple[web.AppRunner, str]:
-    """Serves it; where."""
+    """Serves `app` on a free port, and returns its runner and URL."""
     runner = web.AppRunner(app, handler_cancellation=True)
     await runner.setup()
     site = web.TCPSite(runner, host, 0)
@@ -269,9 +275,11 @@ def run(
     clock: Callable[[], float] = time.monotonic,
     **options: Any,
 ) -> str:
-    """With a proxy before so many engines, each on a host of its own, after `dead` ones that cannot
-    be reached. `roles`: a letter for each, p for prefill and d for decode. `prepare` is called
-    before the proxy starts. Its log."""
+    """Runs a test against a proxy in front of fake engines, and returns the proxy's log.
+
+    Each engine has its own host, and `dead` unreachable engines are listed first. `roles` has one
+    letter per engine: p for prefill or d for decode. `prepare` is called before the proxy starts.
+    """
     log = io.StringIO()
 
     async def scene() -> None:
@@ -314,14 +322,14 @@ async def soon(condition: Callable[[], Any]) -> None:
 async def probed(proxy: Proxy, number: int) -> None:
     """Returns when the engine has passed a probe that began after this call."""
     engine = proxy.fleet.engines[number]
-    for _ in range(2):  # One may be under way.
+    for _ in range(2):  # The first probe may have started before this call.
         engine.passed_s = before = min(engine.passed_s, 1e18) - 1e-6
         engine.suspected.set()
         await soon(lambda before=before: engine.passed_s != before)
 
 
 def figures_of(proxy: Proxy) -> dict[str, float]:
-    """Those of engines as up@0, running@0, ... by their places."""
+    """Returns the proxy's metrics. Per-engine names end in the engine's index, as in up@0."""
     urls = [engine.url for engine in proxy.fleet.engines]
     return {
         sample.name.removeprefix("kvstore_conductor_").removeprefix("engine_")

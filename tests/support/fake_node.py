@@ -1,4 +1,4 @@
-"""What pretends to be a node, in a thread of the test: it answers as it is told, right or wrong."""
+"""Fakes a node on a thread of the test, with scripted replies that may be valid or invalid."""
 
 import os
 import socket
@@ -12,13 +12,13 @@ from typing import Any
 import raw
 from small_node import TOKEN
 
-Answer = tuple[str, bytes, bytes]  # name, body, payload
+Answer = tuple[str, bytes, bytes]  # An answer is (message name, body, payload).
 MEMORY_BYTES, HEADER_BYTES = 2 << 20, 4096
 VALUE = b"0123456789"
 
 
 def honest(name: str, said: SimpleNamespace) -> Answer | None:
-    """A right answer to a request about blocks that hold VALUE, if such there be."""
+    """Returns a valid reply as if every block contained VALUE, or None if there is no reply."""
     keys = len(getattr(said, "keys", []))
     sums = raw.checksums(VALUE)
     extents = [{"offset": 0, "bytes": len(VALUE)}]
@@ -78,8 +78,8 @@ def honest(name: str, said: SimpleNamespace) -> Answer | None:
 
 
 class FakeNode:
-    """Listens until it is closed. `challenge` and `welcome` may change what is said in the hello,
-    `answer` what follows; `opens`: raw bytes instead of any challenge.
+    """Serves connections until closed. `challenge` and `welcome` can alter the handshake, and
+    `answer` the later replies. `opens` gives raw bytes to send instead of the challenge.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class FakeNode:
         self.server.shutdown(socket.SHUT_RDWR)
         self.threads[0].join()
         for connection in self.open:
-            with suppress(OSError):  # it has ended before
+            with suppress(OSError):  # The connection may already be closed.
                 connection.shutdown(socket.SHUT_RDWR)
         for thread in self.threads[1:]:
             thread.join()

@@ -1,6 +1,6 @@
-"""A fake of systemd's fd store for one service. It also counts who says that it is ready.
+"""Fakes systemd's file descriptor store for one service, and counts readiness notifications.
 
-tests/hosts has the real one.
+The tests in tests/hosts use the real systemd.
 """
 
 import os
@@ -9,7 +9,7 @@ import sys
 import threading
 from contextlib import suppress
 
-# It gives the stored descriptors the numbers from 3 on, and then becomes the service.
+# This script renumbers the stored descriptors from 3 on, and then execs the service.
 _START = """import fcntl, os, sys
 stored = [fcntl.fcntl(int(number), fcntl.F_DUPFD_CLOEXEC, 100) for number in sys.argv[1].split()]
 os.closerange(3, 100)

@@ -1,6 +1,6 @@
-"""The features that a deployment combines, and the one list of the pairs that it cannot have.
+"""Lists the features of a deployment, and the pairs of features that cannot be combined.
 
-This is only data. tests/cluster/test_pairs.py runs every other pair, and shows each refusal.
+tests/cluster/test_pairs.py runs every allowed pair, and checks each expected error.
 """
 
 from typing import NamedTuple
@@ -8,7 +8,8 @@ from typing import NamedTuple
 FEATURES = {
     "store": ("embedded", "node", "cluster"),
     "transport": ("shm", "tcp", "ucx"),
-    "paths": ("one", "two", "first_dead"),  # The last has two addresses, and nobody at the first.
+    # With "first_dead", a node has two addresses, but nothing listens on the first.
+    "paths": ("one", "two", "first_dead"),
     "token": ("none", "cluster", "tenant"),
     "replicas": (1, 2),
     "ssd": ("no_ssd", "ssd"),
@@ -16,12 +17,12 @@ FEATURES = {
     "fill": ("empty", "full"),
     "way": ("put", "async", "writing", "paged", "layers", "groups", "mooncake"),
 }
-EVERY = "*"  # stands for each value of a feature
+EVERY = "*"  # This wildcard matches every value of a feature.
 
 
 class Excluded(NamedTuple):
-    """Two (feature, value). With an `error` the product refuses the pair, and raises that class of
-    `kvstore`. Without one the pair has no meaning, and no call can ask for it.
+    """Names two (feature, value) settings that cannot be combined. `error` is the exception class
+    that kvstore raises for them, or None if the API cannot even express the combination.
     """
 
     one: tuple[str, str]

@@ -1,4 +1,4 @@
-"""What blocks cost the daemons in memory, with tiny payloads and real numbers of checksums.
+"""Measures the daemons' memory per block, using tiny payloads with realistic checksum counts.
 
 bench/ runs this on the packages of older commits too.
 """
@@ -16,7 +16,7 @@ CHAIN_BLOCKS = 1000
 
 
 def tiny_spec(checksums: int = 160, ranks: int = 8) -> kvstore.BlockSpec:
-    """A shard has 16 bytes for each checksum. Llama-70B has 160 checksums."""
+    """Returns a spec with 16 bytes per checksum. The default count is that of Llama-70B."""
     form = {"layers": checksums // 2, "kv_heads": ranks, "head_dim": 1, "world_size": ranks}
     return kvstore.BlockSpec("tiny", dtype="uint8", **form)
 
@@ -31,7 +31,7 @@ def chain_of(store: kvstore.Store, number: int) -> kvstore.Keys:
 
 
 def fill(store: kvstore.Store, chains: range, ranks: int = 1) -> None:
-    """Matches each chain, as an engine does, and puts the shards of so many ranks."""
+    """Matches each chain, as an engine does, and puts the shards of the first `ranks` ranks."""
     payload = np.ones((CHAIN_BLOCKS, *store.spec.block_shape), np.uint8)
     for number in chains:
         chain = chain_of(store, number)
@@ -41,7 +41,7 @@ def fill(store: kvstore.Store, chains: range, ranks: int = 1) -> None:
 
 
 def peak_heap_bytes(node: NodeProcess, start: Callable[[], object]) -> int:
-    """The largest heap of the process that `start` makes of a stopped node, until it returns."""
+    """Calls `start` to restart a stopped node, and returns the node's peak heap size meanwhile."""
     stopped, done, peak = node.process, threading.Event(), 0
 
     def watch() -> None:

@@ -20,7 +20,7 @@ NO_NEW_PRIVILEGES, SET_SECCOMP, FILTER = 38, 22, 2
 
 
 def forbid(*names):
-    """For good, and for the threads and processes that this thread starts."""
+    """Permanently blocks the named system calls in this thread and in all that it starts."""
     steps = [(LOAD_NUMBER, 0, 0, 0)]
     for name in names:
         steps += [(JUMP_IF_EQUAL, 0, 1, NUMBERS[name]), (RETURN, 0, 0, FAIL)]

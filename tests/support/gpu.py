@@ -1,4 +1,4 @@
-"""The stand-in for a GPU (tests/cpp/fake_cuda.cc), and arrays in its memory."""
+"""Loads the fake CUDA driver (tests/cpp/fake_cuda.cc), and provides arrays in its GPU memory."""
 
 import ctypes
 import fcntl
@@ -34,12 +34,12 @@ FUNCTIONS = {
     "fake_plant": (None, [ctypes.c_char_p]),
     "fake_pinned_bytes": (ctypes.c_uint64, []),
 }
-# vLLM's orders in memory of layer, page ("block"), head, token ("N") and content: K, then V.
+# The letters give vLLM's axis order: Layer, Block (page), Head, N (token) and Content (K, then V).
 VLLM_LAYOUTS = ("LBNHC", "LBHNC", "LHBNC", "BLHNC", "BLNHC", "BHLNC")
 
 
 class Counts(ctypes.Structure):
-    """`FakeCounts` of fake_cuda.h."""
+    """Mirrors `FakeCounts` in tests/cpp/fake_cuda.h."""
 
     _fields_ = tuple(
         (name, ctypes.c_uint64)
@@ -48,14 +48,14 @@ class Counts(ctypes.Structure):
 
 
 def counted(driver: Any) -> Counts:
-    """What the driver has done since the last call."""
+    """Reads and resets the fake driver's counters."""
     counts = Counts()
     driver.fake_count(ctypes.byref(counts))
     return counts
 
 
 def wait_until_pinned(store: Any) -> None:
-    """REQUIRES: the store has met memory on the GPU, and maps one pool."""
+    """Waits until the pool is pinned. The store must have used GPU memory, and map one pool."""
     until(lambda: re.search(r"\((\d+) of \1 MiB pinned", store.transport_reason), 120)
 
 
@@ -67,7 +67,7 @@ def typed(driver: ctypes.CDLL) -> ctypes.CDLL:
 
 
 def built_driver(folder: Path) -> Path:
-    """Builds the fake once for a run of pytest, whose workers have their folders side by side."""
+    """Builds the fake driver once per pytest run, in a folder that all workers share."""
     folder = next(
         (each.parent for each in (folder, *folder.parents) if "popen-gw" in each.name), folder
     )
@@ -79,9 +79,9 @@ def built_driver(folder: Path) -> Path:
 
 @cache
 def stand_in(folder: Path) -> Any:
-    """The driver, for all of this process: the core finds it by its name, as it is loaded."""
+    """Loads the fake driver for the whole process, so that the core finds it as libcuda.so.1."""
     library = built_driver(folder)
-    # UCX goes first. Loaded after the fake, it would hook it and call functions that it lacks.
+    # UCX must load first, or it would hook the fake driver and call functions that the fake lacks.
     missing_ucx()
     driver = typed(ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL))
     if _core.devices()[0] != ["a stand-in for a GPU"]:
@@ -90,18 +90,18 @@ def stand_in(folder: Path) -> Any:
 
 
 class DeviceArray:
-    """An array on the GPU that shows itself as CuPy's do. `there`: what the GPU holds."""
+    """Imitates a CuPy array on the fake GPU. `there` is a NumPy view of its contents."""
 
     def __init__(self, driver: Any, there: np.ndarray[Any, Any], shift: int, stream: int) -> None:
         self.driver = driver
         self.there = there
-        self.shift = shift  # from where the host sees it to its address on the device
+        self.shift = shift  # Adding `shift` to a host address gives the GPU address.
         self.stream = stream
         self.read_only = False
 
     @classmethod
     def zeros(cls, driver: Any, shape: tuple[int, ...], dtype: str) -> "DeviceArray":
-        """New memory."""
+        """Allocates a new array on the fake GPU."""
         nbytes = int(np.prod(shape)) * np.dtype(dtype).itemsize
         address = driver.fake_allocate(nbytes)
         contents = driver.fake_contents(address)
@@ -110,7 +110,7 @@ class DeviceArray:
         return cls(driver, there, address - contents, driver.fake_stream())
 
     def as_(self, there: np.ndarray[Any, Any]) -> "DeviceArray":
-        """A view of the same memory, made by numpy from `there`."""
+        """Returns the GPU array for `there`, which must be a NumPy view of `self.there`."""
         assert np.may_share_memory(there, self.there)
         return DeviceArray(self.driver, there, self.shift, self.stream)
 
@@ -137,7 +137,7 @@ class DeviceArray:
         }
 
     def compute(self, values: np.ndarray[Any, Any], after_us: int = 2000) -> None:
-        """The array's stream writes them some time from now."""
+        """Enqueues a kernel that writes `values` to the array after `after_us`."""
         assert self.there.flags.c_contiguous
         result = np.ascontiguousarray(values, self.there.dtype)
         assert result.nbytes == self.there.nbytes
@@ -153,7 +153,7 @@ def vllm_layers(
     dtype: str,
     kernel_blocks: int = 1,
 ) -> list[DeviceArray]:
-    """New pages as vLLM lays them out, a view a layer as the connector registers them.
+    """Allocates pages in a vLLM layout. Returns one view per layer, as the connector uses them.
 
     `shape` is (layers, pages, heads, tokens, head_dim). A view's axes are (page, K | V, head,
     [kernel block,] token, element).

@@ -1,7 +1,7 @@
-"""`holding_client.py ADDRESS NAME`: holds a view and an open put, by the calls that 0.2.0 has.
+"""`holding_client.py ADDRESS NAME` holds a view and an uncommitted put, using the 0.2.0 API.
 
-For each line on stdin it writes into the put's slot, as a copy would that was under way when the
-process was stopped, and prints whether its view is unchanged. It ends with stdin.
+For each line on stdin it writes into the put's slot, like a copy that resumes after a pause, and
+prints whether its view is unchanged. It exits when stdin closes.
 """
 
 import ctypes
@@ -32,7 +32,8 @@ if __name__ == "__main__":
     writing.part(0, [marker])
     slot = address_of(marker)
     with store.match_prefix([sys.argv[2]]) as hit:
-        hit.views()  # From now on a lookup asks for its view, and is the connection's last message.
+        # After this first view, later lookups request their view up front, with no further message.
+        hit.views()
     match = store.match_prefix([sys.argv[2]])
     hit = match.__enter__()
     [[view]] = hit.views()

@@ -1,4 +1,4 @@
-"""Two hosts with several links between them, as network namespaces.
+"""Simulates two hosts with several links between them, using network namespaces.
 
 The program itself is the near host, in namespaces of its own (`in_own_network`). Link n has the NIC
 `near{n}` here, and the address 10.9.n.2 at the far host.
@@ -20,7 +20,7 @@ import kvstore
 
 TOKEN = "s" * 40
 PORT = 7400
-BLOCKS = 128  # 8 MiB
+BLOCKS = 128  # This many blocks make 8 MiB.
 FAR = ("ip", "netns", "exec", "far")
 
 
@@ -51,7 +51,7 @@ class Links(ExitStack):
         (folder / "token").write_text(TOKEN)
         (folder / "token").chmod(0o600)
         run("mount -t tmpfs none /run")
-        run("mount -t sysfs none /sys")  # It shows the NICs of this network.
+        run("mount -t sysfs none /sys")  # A new sysfs mount shows this namespace's NICs.
         run("ip netns add far")
         self._wire()
 
@@ -65,7 +65,7 @@ class Links(ExitStack):
                 run(f"ip link set {side}{n} up", far=host == 2)
 
     def are_up(self) -> bool:
-        """The kernel says so up to a second after they are."""
+        """Returns whether all links are up. The kernel may report that up to a second late."""
         shown = [subprocess.check_output([*host, "ip", "link"], text=True) for host in ((), FAR)]
         return all(each.count("state UP") == self.count for each in shown)
 
@@ -73,7 +73,7 @@ class Links(ExitStack):
         return [f"10.9.{n}.{host}:{port}" for n in range(self.count)]
 
     def node(self, port: int = PORT, **options) -> NodeProcess:
-        """It runs on the far host."""
+        """Starts a node on the far host."""
         options = {"listen": self.addresses(port), "host": FAR, **options}
         node = NodeProcess(self.folder, token_file=self.folder / "token", **options)
         self.callback(node.kill)
@@ -89,7 +89,7 @@ class Links(ExitStack):
             run(f"tc qdisc replace dev {side}{n} root {shaping}", far=side == "far")
 
     def drop(self, n: int, sides: tuple[str, ...] = ("near", "far")) -> None:
-        """What these sides send is lost without an error, as behind a dead switch."""
+        """Silently drops the packets that `sides` send on link `n`, like a dead switch."""
         for side in sides:
             peer = f"10.9.{n}.{2 if side == 'near' else 1}"
             entry = f"{peer} lladdr 02:00:00:00:00:99 dev {side}{n}"
@@ -102,7 +102,7 @@ class Links(ExitStack):
 
 
 class Programs:
-    """Marks a file's tests. Each runs in a network of its own, as `python FILE NAME FOLDER`."""
+    """Decorates tests so that each runs in a network namespace, as `python FILE NAME FOLDER`."""
 
     def __init__(self, file: str) -> None:
         self._file, self._tests, self.warnings = file, {}, []
@@ -152,7 +152,7 @@ def round_trip(store, chain, blocks=BLOCKS):
 
 @contextmanager
 def traffic(store):
-    """Calls of all sizes run meanwhile, and none may fail."""
+    """Runs calls of all sizes in the background, and checks that none fails."""
     failures, stop = [], threading.Event()
 
     def work(first, blocks):

@@ -1,7 +1,7 @@
-"""Nodes in processes of their own, stores connected to them, and a relay that does harm in between.
+"""Runs nodes and masters as child processes, and connects stores to them.
 
-A `NodeProcess` never outlives its test: it stops with the pipe this process holds, and is killed
-where the test ends without stopping it.
+A `NodeProcess` never outlives its test. It exits when its stdin pipe closes, and is killed if the
+test ends without stopping it.
 """
 
 import json
@@ -24,14 +24,14 @@ import kvstore
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 30.0
-CALL_TIMEOUT_S = 10.0  # a call of a test on a busy machine
-SHORT_S = 0.2  # the timeout of a call that will not be answered
-GRACE_S = 1.0  # beyond a call's own timeout
+CALL_TIMEOUT_S = 10.0  # This timeout is long enough for a call on a busy machine.
+SHORT_S = 0.2  # Calls that are expected to time out use this timeout.
+GRACE_S = 1.0  # A call may exceed its timeout by this much.
 MIB = 1 << 20
 
 
 def until(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
-    """Waits for what nobody announces: another process's state."""
+    """Polls until `condition` is true, and fails after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, "waited in vain"
@@ -39,7 +39,7 @@ def until(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
 
 
 class TookTooLong(AssertionError):
-    """The only failure after which a test is repeated (tests/conftest.py)."""
+    """Signals a missed time limit, the only failure for which tests/conftest.py retries a test."""
 
 
 def assert_within(took_s: float, most_s: float) -> None:
@@ -49,11 +49,12 @@ def assert_within(took_s: float, most_s: float) -> None:
 
 
 def in_time(call: Callable[[], Any], timeout_s: float = SHORT_S) -> Any:
-    """Its result; it took no longer than its timeout and a second."""
+    """Returns the result of `call`, and checks that it took less than `timeout_s` plus GRACE_S."""
     began = time.monotonic()
     try:
         result = call()
-    except kvstore.NodeUnavailable:  # No other error is hidden by a repeat.
+    # Other errors skip the time check, so that a retry of the test cannot hide them.
+    except kvstore.NodeUnavailable:
         assert_within(time.monotonic() - began, timeout_s + GRACE_S)
         raise
     assert_within(time.monotonic() - began, timeout_s + GRACE_S)
@@ -61,7 +62,7 @@ def in_time(call: Callable[[], Any], timeout_s: float = SHORT_S) -> Any:
 
 
 class Server:
-    """A process that a test can freeze."""
+    """Wraps a server process that a test can pause and resume."""
 
     process: subprocess.Popen[Any]
 
@@ -73,7 +74,7 @@ class Server:
         return self.process.poll() is None
 
     def pause(self) -> None:
-        """By SIGSTOP; it has stopped when this returns."""
+        """Sends SIGSTOP, and waits until the process has stopped."""
         os.kill(self.pid, signal.SIGSTOP)
         stat = Path(f"/proc/{self.pid}/stat")
         until(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T")
@@ -92,16 +93,16 @@ class Server:
 
 
 def offers_ucx() -> bool:
-    """Whether this test's nodes are started with --ucx."""
+    """Returns whether this test's nodes are started with --ucx."""
     return "KVSTORE_UCX" in os.environ
 
 
 class NodeProcess(Server):
-    """A `kvstore node` on loopback and on a unix socket in `folder`; its log is a file there.
+    """Runs `kvstore node` on loopback, with its unix socket and log file in `folder`.
 
-    `options` are flags of the command, as in lease_s=0.1; `environment` is added to this one's;
-    `host` are the words that make a command run on another, if any. Without `environment` or
-    `by_command` it starts by run_node.py.
+    `options` become command-line flags, as in lease_s=0.1, and `environment` adds variables. `host`
+    is a command prefix that runs the node on a simulated host. Unless `environment` or `by_command`
+    is given, the node starts through the faster run_node.py.
     """
 
     def __init__(
@@ -130,7 +131,7 @@ class NodeProcess(Server):
         self.start()
 
     def start(self) -> None:
-        """Starts it; at the address it had, if it ran before."""
+        """Starts the node, at its previous address if it has run before."""
         with self._log.open("ab") as log:
             self.process = WarmPython(
                 self._words(),
@@ -140,7 +141,8 @@ class NodeProcess(Server):
                 stderr=log,
                 env=self._environment,
             )
-        self._end = weakref.finalize(self, self.process.kill)  # not by pid, which may be another's
+        # Killing through Popen is safe even if the pid has been reused.
+        self._end = weakref.finalize(self, self.process.kill)
         try:
             self.addresses = self._read_addresses(len(self.addresses))
         except BaseException:
@@ -167,25 +169,25 @@ class NodeProcess(Server):
                 got = os.read(self.process.stdout.fileno(), 4096) if ready else b""
                 assert got, f"the node did not start: {self.log()}"
                 said += got
-        return said.decode().split()[:count]  # without the unix socket, which comes last
+        return said.decode().split()[:count]  # The slice drops the unix socket, which is last.
 
     @property
     def address(self) -> str:
-        """Its first."""
+        """Returns the node's first address."""
         return self.addresses[0]
 
     def log(self) -> str:
-        """All it has written to stderr."""
+        """Returns everything that the node has written to stderr."""
         return self._log.read_text(errors="replace")
 
     def stop(self) -> int:
-        """By SIGTERM; its exit code."""
+        """Stops the node with SIGTERM, and returns its exit code."""
         self.resume()
         self.process.terminate()
         return self._wait()
 
     def kill(self) -> None:
-        """By SIGKILL."""
+        """Kills the node with SIGKILL."""
         self.process.kill()
         self._wait()
 
@@ -198,7 +200,7 @@ class NodeProcess(Server):
         return code
 
     def restart(self) -> None:
-        """Killed and started again at its address: the same place, another life."""
+        """Kills the node if it is running, and starts it again at the same address."""
         if self.running():
             self.kill()
         self.start()
@@ -219,7 +221,7 @@ class NodeProcess(Server):
 
 
 class Holder(WarmPython):
-    """A `kvstore hold` with its socket and its log in `folder`."""
+    """Runs `kvstore hold` with its socket and its log in `folder`."""
 
     def __init__(self, folder: Path, package: Path | None = None) -> None:
         self.path = str(folder / f"hold-{len(list(folder.glob('hold-*.log')))}.sock")
@@ -232,8 +234,8 @@ class Holder(WarmPython):
 
 
 class MasterProcess(Server):
-    """A `kvstore master` on loopback, started again at the same addresses: for clients and nodes,
-    and of gRPC. Its log is a file in `folder`.
+    """Runs `kvstore master` on loopback, with its log in `folder`. A restart keeps both its client
+    address and its gRPC address.
     """
 
     def __init__(
@@ -263,15 +265,15 @@ class MasterProcess(Server):
 
     @property
     def address(self) -> str:
-        """For clients and nodes."""
+        """Returns the address to which clients and nodes connect."""
         return self.addresses[0]
 
     def log(self) -> str:
-        """All it has written to stderr."""
+        """Returns everything that the master has written to stderr."""
         return self._log.read_text(errors="replace")
 
     def kill(self) -> None:
-        """By SIGKILL."""
+        """Kills the master with SIGKILL."""
         if not self.running():
             print(f"---- the master had ended with {self.process.returncode}\n{self.log()}")
         self.process.kill()
@@ -282,14 +284,14 @@ class MasterProcess(Server):
 
 
 def held(usage: kvstore.Usage) -> dict[str, int]:
-    """What a node keeps for somebody who is at it."""
+    """Returns the nonzero counters of leases, grants, views and stuck bytes."""
     kept = ("leased_blocks", "granted_blocks", "view_bytes", "stuck_bytes")
     return {name: getattr(usage, name) for name in kept if getattr(usage, name)}
 
 
 def assert_node_idle(store: kvstore.Store, timeout_s: float = 30.0) -> None:
-    """Nothing is held at the node, soon, and its accounts agree: a client's last word may be on
-    its way.
+    """Waits until the node has no leases or grants, and then audits it. The wait is needed because
+    a client's last release may still be in flight.
     """
     deadline = time.monotonic() + timeout_s
     while left := held(store.usage()):
@@ -308,8 +310,8 @@ def connected(
     timeout_s: float = CALL_TIMEOUT_S,
     **options: Any,
 ) -> Iterator[kvstore.Store]:
-    """A store of that node. At the end of the test the node keeps nothing of it, neither before nor
-    after it is closed, and its accounts agree.
+    """Yields a store that is connected to `node`. On exit, checks the node for leaked leases and
+    grants, both before and after the store is closed.
     """
     place = address or node.address
     options.setdefault("match_timeout_s", timeout_s)

@@ -1,7 +1,6 @@
-"""A cluster whose nodes stand on hosts of their own, and chains whose bytes can be checked.
+"""Provides a cluster whose nodes run on simulated hosts, and chains with verifiable contents.
 
-A host is a boot id: each node sees another, in a mount namespace of its own. The host "" is the one
-of the test itself.
+A host is simulated by a fake boot id in a mount namespace. The host "" is the test's own.
 """
 
 from contextlib import ExitStack
@@ -16,12 +15,12 @@ import kvstore
 from kvstore import _core
 
 BLOCK_BYTES = 65536
-CHAIN_BLOCKS = 16  # so a chain has 1 MiB
+CHAIN_BLOCKS = 16  # A chain has 1 MiB.
 SPEC = kvstore.BlockSpec("pool", block_bytes=BLOCK_BYTES)
 
 
 def on_host(folder: Path, host: str) -> list[str]:
-    """The words that make a command run on that host."""
+    """Returns the command prefix that runs a program on the simulated `host`."""
     if not host:
         return []
     boot_id = folder / f"{host}.boot"
@@ -30,17 +29,17 @@ def on_host(folder: Path, host: str) -> list[str]:
 
 
 class Pool(ExitStack):
-    """A master, and the nodes and stores that a test adds."""
+    """Owns a master, and the nodes and stores that a test adds."""
 
     def __init__(self, folder: Path, *flags: str, token: bytes = b"") -> None:
         super().__init__()
         self.folder, self.token = folder, token
-        with timing(settling=0):  # No node is older than it.
+        with timing(settling=0):  # A new cluster has no existing nodes for the master to wait for.
             self.master = MasterProcess(folder, *flags)
         self.callback(self.master.kill)
 
     def node(self, host: str, mib: int = 16, **options) -> NodeProcess:
-        """It has joined and reported when this returns."""
+        """Starts a node, and waits until it has joined and reported to the master."""
         node = NodeProcess(
             self.folder,
             master=self.master.address,
@@ -54,11 +53,11 @@ class Pool(ExitStack):
         return node
 
     def holder(self) -> str:
-        """The socket of a new `kvstore hold`."""
+        """Starts `kvstore hold`, and returns the path of its socket."""
         return self.enter_context(Holder(self.folder)).path
 
     def restart(self, node: NodeProcess) -> None:
-        """By SIGTERM. The new process has joined when this returns, and serves what was kept."""
+        """Restarts a node gracefully, and waits until it has rejoined with any preserved blocks."""
         assert node.stop() == 0
         before = node.log()
         node.start()
@@ -70,7 +69,7 @@ class Pool(ExitStack):
         return self.enter_context(kvstore.connect(address or self.master.address, spec, **options))
 
     def states(self) -> dict[str, dict]:
-        """What the master says of each node, by address."""
+        """Returns the master's status of each node, keyed by address."""
         nodes, _ = _core.nodes_at(self.master.address, self.token, 10 * 10**9)
         return {node["address"]: node for node in nodes}
 
@@ -98,7 +97,7 @@ def put(store: kvstore.Store, chain: int, blocks: int = CHAIN_BLOCKS, **options)
 
 
 def read(store: kvstore.Store, chain: int, blocks: int = CHAIN_BLOCKS) -> int:
-    """How many leading blocks came; all their bytes are right."""
+    """Reads and verifies the stored prefix of a chain, and returns its length in blocks."""
     out = np.zeros((blocks, BLOCK_BYTES), np.uint8)
     with store.match_prefix(keys_of(store, chain, blocks)) as hit:
         count = hit.read(out).blocks

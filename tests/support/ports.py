@@ -1,7 +1,7 @@
-"""Ports that stay free while a test's server is down or has not started yet.
+"""Allocates ports that stay free while a test's server is down or has not started yet.
 
-The kernel gives a port that it has chosen to any other process as soon as it is closed. These ports
-lie below its ephemeral range, and each of pytest's workers has a thousand of its own.
+The kernel may reassign an ephemeral port as soon as it is closed. These ports are below the
+ephemeral range, and each pytest worker has its own thousand.
 """
 
 import errno

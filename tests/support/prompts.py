@@ -1,4 +1,4 @@
-"""Requests as an engine sends them to a store: a match, a get, and puts in steps."""
+"""Replays requests the way an engine serves them: a match, a get, and then puts in steps."""
 
 import hashlib
 import random
@@ -12,8 +12,8 @@ from kvstore.replay.workload import BLOCK_TOKENS, Request
 
 BLOCK_BYTES = 4096
 SPEC = kvstore.BlockSpec("prompts", block_bytes=BLOCK_BYTES)
-SHARD_BYTES = 8192  # 256 of them fill the smallest pool
-STEP_BLOCKS = 4  # 2,048 tokens
+SHARD_BYTES = 8192  # The smallest pool holds 256 shards of this size.
+STEP_BLOCKS = 4  # One prefill step covers 2,048 tokens.
 
 
 def key_of(number):
@@ -29,7 +29,7 @@ def blocks_of(keys):
 
 
 def serve(store, keys, step=STEP_BLOCKS):
-    """Returns the blocks that were hit, whose bytes it has checked."""
+    """Serves one request, verifies the blocks that hit, and returns their count."""
     hits = store.match_prefix(keys).blocks
     if hits:
         back = np.empty((hits, BLOCK_BYTES), np.uint8)
@@ -43,7 +43,7 @@ def serve(store, keys, step=STEP_BLOCKS):
 
 
 def hit_ratio(store, trace, speedup, step=STEP_BLOCKS):
-    """A request waits for its time, unless the store is behind."""
+    """Replays a trace at `speedup` times its recorded pace, and returns the block hit ratio."""
     known = {number: key_of(number) for request in trace for number in request.hash_ids}
     hits, began = 0, time.monotonic()
     for request in trace:
@@ -54,8 +54,9 @@ def hit_ratio(store, trace, speedup, step=STEP_BLOCKS):
 
 
 def agents(count, blocks, turns, pause_ms=1000, first_id=0, start_ms=0):
-    """Agents that take turns, each adding a block to its long prompt. A cache that is too small for
-    all of them gets no hit by LRU."""
+    """Returns a trace of agents that take turns, each adding a block to its long prompt. An LRU
+    cache that is too small for all the prompts gets no hits.
+    """
     rng, requests = random.Random(count), []
     for agent in range(count):
         first = first_id + agent * (blocks + turns)
@@ -67,7 +68,7 @@ def agents(count, blocks, turns, pause_ms=1000, first_id=0, start_ms=0):
 
 
 class Ranks:
-    """An engine of two ranks. Each stores a shard of every block, and rank 0 matches for both."""
+    """Simulates two ranks that each store a shard of every block. Rank 0 matches for both."""
 
     SPEC = kvstore.BlockSpec("ranks", block_bytes=SHARD_BYTES)
     SPECS = (SPEC.with_rank(0, 2), SPEC.with_rank(1, 2))
@@ -85,7 +86,7 @@ class Ranks:
         return self.stores[0].match_prefix(self.keys(ids)[0], skip_blocks=skip, ranks=2).blocks
 
     def serve(self, ids, step=STEP_BLOCKS):
-        """As `serve`."""
+        """Serves one request on both ranks, and returns the number of blocks that hit."""
         hits, ranks = self.match(ids), list(zip(self.stores, self.keys(ids), strict=True))
         for store, keys in ranks:
             back = np.empty((hits, SHARD_BYTES), np.uint8)
@@ -99,7 +100,7 @@ class Ranks:
         return hits
 
     def hit_ratio(self, trace, speedup, step=STEP_BLOCKS):
-        """As `hit_ratio`."""
+        """Replays a trace on both ranks, and returns the block hit ratio."""
         hits, began = 0, time.monotonic()
         for request in trace:
             time.sleep(max(0, began + request.timestamp_ms / 1e3 / speedup - time.monotonic()))

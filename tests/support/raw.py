@@ -1,8 +1,8 @@
-"""A client of the wire in plain Python, driven step by step: docs/wire.md implemented once more.
+"""Implements the wire protocol independently in plain Python, for step-by-step tests.
 
-The tables of messages are read from that page, so what it leaves out cannot be said here. `Line` is
-one connection, `Client` a session: its control connection and the verbs of the data's way. Nothing
-is retried, nothing is checked that a test might want to do wrong.
+Message layouts are parsed from docs/wire.md, so only documented messages can be sent. `Line` is one
+connection, and `Client` is a session. Requests are neither retried nor validated, so that tests can
+send invalid ones.
 """
 
 import array
@@ -29,12 +29,13 @@ ANY = kvstore.BlockSpec("any", block_bytes=None)
 PART_BYTES = ANY.parts.part_bytes
 ZERO_ID = (0, 0)
 WHOLE = (1 << 64) - 1
-RECEIVE_BYTES = 64 << 10  # little, so that a reader who stops is soon waited for
+RECEIVE_BYTES = 64 << 10  # A small receive buffer makes the node block soon after the reader stops.
 NUMBERS = {"u8": "<B", "u16": "<H", "u32": "<I", "u64": "<Q", "i64": "<q", "status": "<B"}
 RAW = {"key": 32, "hash": 32}
-NODE, CLIENT = b"\1", b"\2"  # roles in a proof
+NODE, CLIENT = b"\1", b"\2"  # These bytes identify the sender in an authentication proof.
 
-Fields = list[tuple[str, str] | None]  # None: the mark `?`
+# None represents the `?` that precedes conditional fields in docs/wire.md.
+Fields = list[tuple[str, str] | None]
 
 
 class Why(IntEnum):
@@ -52,7 +53,7 @@ class Why(IntEnum):
 
 @cache
 def tables() -> tuple[dict[str, int], dict[str, Fields]]:
-    """Numbers of the messages, and the fields of messages and structures, by name."""
+    """Returns two maps by name: message type numbers, and the fields of messages and structs."""
     text = WIRE.read_text().split("## Messages")[1].split("```")[1]
     lines = re.sub(r"\n {16}", " ", text).strip("\n").splitlines()
     numbers: dict[str, int] = {}
@@ -118,7 +119,7 @@ def encode(name: str, /, **values: Any) -> bytes:
 
 
 def _there(name: str) -> int:
-    """The value of the field before `?` with which the rest follows."""
+    """Returns the value that the field before `?` has when the conditional fields are present."""
     return 1 if tables()[1][name][0] == ("held", "bool") else 0
 
 
@@ -164,10 +165,11 @@ class Reader:
 def decode(name: str, data: bytes) -> SimpleNamespace:
     reader = Reader(data)
     got = reader.fields(name)
-    if name == "Challenge" and got.version >= 2:  # Of wire 2, this client knows only the handshake.
+    # This client implements only the handshake of wire version 2.
+    if name == "Challenge" and got.version >= 2:
         assert data[reader.at :] == bytes(4), "the node has further tokens"
         return got
-    if name == "Welcome" and reader.at < len(data):  # as wire 3 has it
+    if name == "Welcome" and reader.at < len(data):  # Wire version 3 appends these fields.
         got.connection, got.paths = reader.read("u64"), reader.read("[text]")
     assert reader.at == len(data), "a message with bytes left over"
     return got
@@ -180,8 +182,8 @@ def frame(
 
 
 def prove(token: bytes, role: bytes, hello: bytes, challenge: bytes) -> bytes:
-    """`challenge`: the body with its proof zeroed or not."""
-    start = 2 + 32  # version, nonce
+    """Returns the handshake's HMAC. The proof field in the `challenge` body is ignored."""
+    start = 2 + 32  # The proof follows the version and the nonce.
     zeroed = challenge[:start] + bytes(32) + challenge[start + 32 :]
     return hmac.digest(token, role + hello + zeroed, "sha256")
 
@@ -206,7 +208,7 @@ def hello_fields(**changed: Any) -> dict[str, Any]:
 
 
 class Refused(Exception):
-    """The other side said Refusal."""
+    """The peer replied with a Refusal message."""
 
     def __init__(self, why: int, message: str) -> None:
         super().__init__(f"{Why(why).name}: {message}")
@@ -218,7 +220,7 @@ class Ended(Exception):
 
 
 class Line:
-    """One connection, before and after the hello."""
+    """A Line is one connection to a server. Call `greet` to perform the handshake."""
 
     def __init__(self, address: str, timeout_s: float = 20) -> None:
         self.address = address
@@ -255,18 +257,18 @@ class Line:
         self.close()
 
     def send(self, name: str, payload: bytes = b"", **values: Any) -> int:
-        """A whole request; its number."""
+        """Sends a complete request, and returns its request number."""
         return self.send_head(name, len(payload), payload, **values)
 
     def send_head(self, name: str, payload_bytes: int, begun: bytes = b"", **values: Any) -> int:
-        """A request of that much payload, of which `begun` is sent."""
+        """Sends a request that announces `payload_bytes` of payload, but includes only `begun`."""
         self.requests += 1
         head = frame(name, encode(name, **values), payload_bytes, self.requests)
         self.socket.sendall(head + begun)
         return self.requests
 
     def read(self, count: int) -> bytes:
-        """Exactly that many bytes."""
+        """Reads exactly `count` bytes."""
         got = bytearray()
         while len(got) < count:
             try:
@@ -291,7 +293,7 @@ class Line:
         return data
 
     def receive(self, expected: str) -> SimpleNamespace:
-        """A reply's fields, with `request` and `payload` (bytes). Raises Refused and Ended."""
+        """Returns the next reply's fields, `request` and `payload`. Raises Refused or Ended."""
         got = self.receive_head(expected)
         got.payload = self.read(got.payload_bytes)
         return got
@@ -317,7 +319,7 @@ class Line:
         return got
 
     def greet(self, token: bytes, **changed: Any) -> SimpleNamespace:
-        """The whole hello; what the node welcomes with."""
+        """Performs the handshake, and returns the node's Welcome message."""
         hello = encode("Hello", **hello_fields(**changed))
         self.requests += 1
         self.socket.sendall(frame("Hello", hello, 0, self.requests))
@@ -331,7 +333,7 @@ class Line:
         return self.welcome
 
     def at_end(self) -> bool:
-        """Waits for the other side to say something or to close; whether it closed."""
+        """Waits until the peer sends a byte or disconnects, and returns whether it disconnected."""
         try:
             return not self._receive(1)
         except ConnectionResetError:
@@ -342,7 +344,7 @@ class Line:
 
 
 def key(name: str | int) -> bytes:
-    """A block key of rank 0 of 1."""
+    """Returns a block key for rank 0 of world size 1."""
     return hashlib.sha256(str(name).encode()).digest()[:28] + b"\0\0\0\1"
 
 
@@ -356,7 +358,7 @@ def new_id() -> tuple[int, int]:
 
 
 class Client:
-    """A session by its control connection, and the steps of a put and a get on `line`."""
+    """Opens a session, and runs the individual steps of puts and gets on the connection `line`."""
 
     def __init__(self, address: str, token: bytes, *, shm: bool = False, **changed: Any) -> None:
         self.address, self.token, self.shm = address, token, shm
@@ -366,7 +368,7 @@ class Client:
         except BaseException:
             self.control.close()
             raise
-        self.line = self.control  # where the verbs go
+        self.line = self.control  # Requests are sent on this connection.
         self.lines = [self.control]
         self.memory: mmap.mmap | None = None
         self.headers: mmap.mmap | None = None
@@ -376,7 +378,7 @@ class Client:
             self.headers = mmap.mmap(headers, self.welcome.header_bytes, prot=mmap.PROT_READ)
 
     def join(self) -> Line:
-        """Another connection of the session, which the verbs use from now on."""
+        """Adds a data connection to the session, and uses it for later requests."""
         self.line = Line(self.address)
         self.lines.append(self.line)
         self.line.greet(self.token, data=True, session=self.welcome.session)
@@ -393,7 +395,7 @@ class Client:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        """Leaves: else what this process maps would be its own until it ends."""
+        """Sends Leave, or the node would keep shared-memory grants until this process exits."""
         if kind is None:
             self.leave()
         self.close()
@@ -407,7 +409,7 @@ class Client:
                 line.greet(self.token, wants_memory=self.shm, session=self.welcome.session)
                 line.ask("Leave", "Left")
 
-    # put: reserve -> write -> commit
+    # A put consists of reserve, write and commit.
 
     def reserve(self, keys: list[bytes], lengths: list[int], **changed: Any) -> SimpleNamespace:
         fields = reserve_fields(keys, lengths, **{"attempt": new_id(), **changed})
@@ -418,7 +420,7 @@ class Client:
         return self.line.ask("Write", "Written", b"".join(blocks), **fields)
 
     def copy(self, slot: SimpleNamespace, data: bytes) -> None:
-        """Into granted memory."""
+        """Copies `data` into a granted slot through shared memory."""
         assert self.memory is not None
         at = 0
         for extent in slot.extents:
@@ -430,7 +432,7 @@ class Client:
         return self.line.ask("Commit", "PutDone", **commit_fields(granted.attempt, blocks))
 
     def put(self, keys: list[bytes], blocks: list[bytes]) -> SimpleNamespace:
-        """All steps; what is held already is not sent."""
+        """Reserves, writes and commits the blocks, skipping those that the node already has."""
         granted = self.reserve(keys, [len(data) for data in blocks])
         items = [item for item, status in enumerate(granted.statuses) if status == 0]
         if self.memory is not None:
@@ -441,13 +443,13 @@ class Client:
             self.line.ask("Write", "Written", payload, **write_fields(granted, items))
         return self.commit(granted, blocks)
 
-    # get: lookup -> read -> release
+    # A get consists of lookup, read and release.
 
     def lookup(self, keys: list[bytes]) -> SimpleNamespace:
         return self.line.ask("Lookup", "Leased", keys=keys, skip=0, run=True, view=False, wait_ns=0)
 
     def read(self, leased: SimpleNamespace, item: int = 0) -> bytes:
-        """One leased block: out of the memory, or over the connection."""
+        """Reads one leased block, from shared memory if it is mapped, or over the connection."""
         block = leased.blocks[item]
         if self.memory is not None:
             assert block.slot.extents
@@ -467,7 +469,7 @@ class Client:
     def get(self, keys: list[bytes], room: int) -> SimpleNamespace:
         return self.line.ask("Get", "Blocks", keys=keys, room=[room] * len(keys), wait_ns=0)
 
-    # the rest
+    # ---- other requests
 
     def usage(self) -> dict[str, int]:
         counts = self.line.ask("Usage", "UsageIs").counts

@@ -1,7 +1,7 @@
-"""A client in a process of its own that can be stopped or killed between any two of its steps.
+"""Runs a client in a child process that a test can pause or kill between any two protocol steps.
 
-The child, this file run by name, drives `raw.Client` (tcp or shm) or a real store, one step a line.
-Its blocks are self-proving by number; a block has the number of its key's name.
+The child runs this file, and drives `raw.Client` (tcp or shm) or a real store, one step per input
+line. A block's key and its self-verifying contents both derive from its number.
 """
 
 import json
@@ -23,7 +23,7 @@ import kvstore
 
 
 class RawClient(Told):
-    """The process. `ask` it for the methods of Actor."""
+    """Controls the child process. Use `ask` to call the methods of its Actor."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class RawClient(Told):
 
 
 class Actor:
-    """Steps; each keeps what the next ones need."""
+    """Runs protocol steps in the child process, and keeps the state between them."""
 
     def __init__(self, address: str, transport: str) -> None:
         self.address, self.transport = address, transport
@@ -46,7 +46,7 @@ class Actor:
         self.length = 0
 
     def hello(self, session: list[int] | None = None) -> bool:
-        """True: it has taken over the session."""
+        """Connects to the node, and returns whether an existing session was taken over."""
         named = tuple(session or raw.ZERO_ID)
         self.client = raw.Client(self.address, TOKEN, shm=self.shm, session=named)
         return bool(self.client.welcome.taken_over)
@@ -66,7 +66,7 @@ class Actor:
         return [block(number, self.length).tobytes() for number in self.numbers]
 
     def write_half(self) -> None:
-        """Of all blocks in one payload (tcp), or of each block's bytes (shm)."""
+        """Writes the first half of the whole payload (tcp), or of each block (shm)."""
         blocks = self._blocks()
         if self.shm:
             for slot, data in zip(self.granted.slots, blocks, strict=True):
@@ -77,7 +77,7 @@ class Actor:
         self.client.line.send_head("Write", len(data), data[: len(data) // 2], **fields)
 
     def write_rest(self) -> None:
-        """What write_half left out; over shared memory what it wrote must still be there."""
+        """Completes `write_half`. Over shared memory, the first halves must still be intact."""
         blocks = self._blocks()
         if not self.shm:
             data = b"".join(blocks)
@@ -90,7 +90,7 @@ class Actor:
             self.client.copy(slot, data)
 
     def commit_half(self) -> None:
-        """The request without a look at its answer."""
+        """Sends the Commit request without reading the reply."""
         self.client.line.send("Commit", **raw.commit_fields(self.granted.attempt, self._blocks()))
 
     def commit_rest(self) -> list[int]:
@@ -105,7 +105,7 @@ class Actor:
         return len(self.leased.blocks)
 
     def get_begin(self, numbers: list[int], length: int) -> None:
-        """All but the first kilobyte of the answer is still on its way (tcp)."""
+        """Starts a get over TCP, and reads only the first KiB of the reply's payload."""
         self.numbers = numbers
         keys = [raw.key(number) for number in numbers]
         self.client.line.send("Get", keys=keys, room=[length] * len(keys), wait_ns=0)
@@ -113,23 +113,23 @@ class Actor:
         self.begun = self.client.line.read(1024)
 
     def get_rest(self) -> bool:
-        """Whether the block, a single one, is what was put."""
+        """Completes `get_begin` for a single block, and returns whether its bytes are correct."""
         return is_block(self.begun + self.client.line.read(self.left - 1024), self.numbers[0])
 
     def read_begin(self) -> None:
-        """The first kilobyte of the first block, out of the memory (shm)."""
+        """Reads the first KiB of the first leased block from shared memory."""
         self.begun = self.client.peek(self.leased.blocks[0])[:1024]
 
     def view(self) -> bool:
         return bool(self.client.line.ask("MakeView", "ViewMade", lease=self.leased.lease).made)
 
     def intact(self, numbers: list[int] | None = None) -> bool:
-        """Whether every leased block is, in the memory it was in, what was put."""
+        """Returns whether the slot of every leased block still holds the correct bytes."""
         named = zip(self.leased.blocks, numbers or self.numbers, strict=True)
         return all(is_block(self.client.peek(each), number) for each, number in named)
 
     def unmoved(self) -> bool:
-        """Whether no leased slot has another generation by now."""
+        """Returns whether every leased slot still has its original generation."""
         slots = [each.slot for each in self.leased.blocks]
         return all(self.client.generation(s.slot) == s.generation for s in slots)
 
@@ -149,7 +149,7 @@ class Actor:
         self.client.control.socket.shutdown(socket.SHUT_RDWR)
 
     def take_over(self) -> bool:
-        """A new control connection of this process for the same session."""
+        """Opens a new control connection, and returns whether it took over the session."""
         line = raw.Line(self.address)
         welcome = line.greet(TOKEN, wants_memory=self.shm, session=self.client.welcome.session)
         self.client.lines.append(line)
@@ -157,7 +157,7 @@ class Actor:
         return bool(welcome.taken_over)
 
     def fork(self) -> int:
-        """A child that holds copies of all descriptors and does nothing; its pid."""
+        """Forks an idle child that keeps all descriptors open, and returns its pid."""
         pid = os.fork()
         if pid == 0:
             signal.pause()
@@ -165,7 +165,7 @@ class Actor:
         return pid
 
     def forbidden(self) -> list[str]:
-        """What the passed descriptors let a client do that it should not."""
+        """Returns the forbidden operations that succeed on the node's memory descriptors."""
         data, headers = self.client.control.descriptors
         tries = {
             "map headers for writing": lambda: mmap.mmap(headers, 4096),
@@ -187,12 +187,12 @@ class Actor:
         return self.store.pin(names, keep=keep)
 
     def begin(self, name: str, length: int) -> None:
-        """A put in parts that is not committed yet."""
+        """Starts a multi-part put, and leaves it uncommitted."""
         self.writing = self.store.writing([name], block_bytes=length)
         self.writing.__enter__()
 
     def finish(self, number: int) -> bool:
-        """Of a put of one part."""
+        """Writes the only part of the put that `begin` started, and commits it."""
         self.writing.part(0, block(number, MIB)[None])
         return bool(self.writing.commit().ok)
 

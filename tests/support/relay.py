@@ -1,8 +1,8 @@
-"""A relay of TCP connections that slows, splits, delays, drops, changes or cuts what passes.
+"""Provides a TCP relay that can throttle, fragment, delay, drop, corrupt or reset traffic.
 
     client ── up ──> relay ──> node          node ── down ──> relay ──> client
 
-A thread of this process; everything it does, it does on request or when bytes come.
+The relay runs on one event-driven thread in the test's process.
 """
 
 import random
@@ -19,7 +19,8 @@ Direction = Literal["up", "down"]
 
 _READ_BYTES = 64 << 10
 _PENDING_MAX = 256 << 10
-_RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close sends RST and drops what was not sent
+# With this SO_LINGER value, close() sends RST and discards unsent data.
+_RESET = struct.pack("ii", 1, 0)
 
 
 def _endpoint(address: str) -> tuple[str, int]:
@@ -28,21 +29,21 @@ def _endpoint(address: str) -> tuple[str, int]:
 
 
 class _Flow:
-    """One direction of one connection."""
+    """Holds the state of one direction of one connection."""
 
     def __init__(self, source: socket.socket, sink: socket.socket, direction: Direction) -> None:
         self.source, self.sink, self.direction = source, sink, direction
-        self.pending: deque[tuple[float, bytes]] = deque()  # due when, what
+        self.pending: deque[tuple[float, bytes]] = deque()  # Each item is (due time, data).
         self.pending_bytes = 0
-        self.ended = False  # the source has
-        self.shut = False  # and the sink knows
+        self.ended = False  # This becomes true when the source reaches EOF.
+        self.shut = False  # This becomes true when the EOF has been forwarded to the sink.
 
 
 class Relay:
-    """Forwards `address` to `target`, with what is wrong with it set by attributes and methods.
+    """Forwards connections from `address` to `target`, and injects faults on request.
 
-    rate: bytes a second, both directions together; None: all there are. pieces: what passes is
-    cut into pieces of odd sizes, by that generator. delay_s: how much later all comes.
+    `rate` limits the bytes per second of both directions together, unless it is None. `pieces` is a
+    random generator that fragments the data into odd sizes. `delay_s` delays all data.
     """
 
     def __init__(
@@ -62,44 +63,44 @@ class Relay:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setblocking(False)
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        # The thread's own, read by others as they are.
+        # The relay's thread owns these fields, and other threads read them without a lock.
         self.rate = rate
         self.delay_s = delay_s
         self.passed: dict[Direction, int] = {"up": 0, "down": 0}
-        self.connections = 0  # accepted so far
+        self.connections = 0  # This many connections have been accepted.
         self.cuts = 0
         self._flows: list[_Flow] = []
         self._frozen = self._refusing = self._ending = False
         self._dropped: set[Direction] = set()
-        self._flips: dict[Direction, int] = {}  # at which byte
+        self._flips: dict[Direction, int] = {}  # Each value is the offset of a byte to corrupt.
         self._cut_at: int | None = None
         self._allowance = 0.0
         self._counted_at = time.monotonic()
         self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
         self._thread.start()
 
-    # ---- what a test says
+    # ---- controls for tests
 
     def so_far(self) -> dict[Direction, int]:
-        """Bytes that have passed each way: all of those that have arrived, too."""
-        self._tell(lambda: None)  # the thread counts what it has sent before it obeys
+        """Returns the bytes forwarded per direction, including all that a peer has received."""
+        self._tell(lambda: None)  # An empty command waits until the thread has updated its counts.
         return dict(self.passed)
 
     @property
     def total(self) -> int:
-        """Bytes that have passed, both ways; those just sent may not be counted yet."""
+        """Returns the bytes forwarded in both directions. The latest may not be counted yet."""
         return self.passed["up"] + self.passed["down"]
 
     def cut(self) -> None:
-        """Resets all connections, now. New ones pass."""
+        """Resets all current connections. New connections are still accepted."""
         self._tell(self._cut)
 
     def cut_after(self, num_bytes: int) -> None:
-        """Resets all connections once so many more bytes have passed, both ways together."""
+        """Resets all connections after `num_bytes` more bytes, counting both directions."""
         self._tell(lambda: setattr(self, "_cut_at", self.total + num_bytes))
 
     def never_cut(self) -> None:
-        """Forgets `cut_after`."""
+        """Cancels a pending `cut_after`."""
         self._tell(lambda: setattr(self, "_cut_at", None))
 
     def refuse(self, refusing: bool = True) -> None:
@@ -107,22 +108,22 @@ class Relay:
         self._tell(lambda: setattr(self, "_refusing", refusing))
 
     def freeze(self) -> None:
-        """Nothing passes; connections stay open, and new ones are accepted."""
+        """Stops forwarding data. Connections stay open, and new ones are accepted."""
         self._tell(lambda: setattr(self, "_frozen", True))
 
     def thaw(self) -> None:
         self._tell(lambda: setattr(self, "_frozen", False))
 
     def drop(self, *directions: Direction) -> None:
-        """What goes that way vanishes; with no direction, all passes again."""
+        """Discards all data in the given directions. Pass no direction to stop discarding."""
         self._tell(lambda: setattr(self, "_dropped", set(directions)))
 
     def flip(self, direction: Direction, after_bytes: int) -> None:
-        """Changes one bit of the byte that passes after so many more of that direction."""
+        """Flips one bit in `direction`, after forwarding `after_bytes` more bytes unchanged."""
         self._tell(lambda: self._flips.update({direction: self.passed[direction] + after_bytes}))
 
     def wait(self, condition: Callable[["Relay"], bool], timeout_s: float = 10.0) -> None:
-        """Until it holds; it is looked at whenever something passes, comes or ends."""
+        """Waits for `condition`, which is checked on every transfer, connect and disconnect."""
         with self._lock:
             assert self._lock.wait_for(lambda: condition(self), timeout_s), "waited in vain"
 
@@ -138,14 +139,15 @@ class Relay:
         self.close()
 
     def _tell(self, command: Callable[[], None]) -> None:
-        """Runs it in the relay's thread; done when this returns."""
+        """Runs `command` on the relay's thread, and waits for it to finish."""
         if threading.current_thread() is self._thread:
             command()
             return
         done = threading.Event()
         with self._lock:
             self._commands += [command, done.set]
-            self._wake_write.send(b"x")  # within: the command may close it
+            # The wake-up is sent under the lock, because the command may close this socket.
+            self._wake_write.send(b"x")
         assert done.wait(10) or not self._thread.is_alive()
 
     # ---- the thread
@@ -211,16 +213,17 @@ class Relay:
         self._flows += [_Flow(client, node, "up"), _Flow(node, client, "down")]
 
     def _move(self, flow: _Flow, ready: dict[int, int]) -> None:
-        if flow not in self._flows:  # cut meanwhile
+        if flow not in self._flows:  # The connection was reset since the poll.
             return
         try:
-            readable = ready.get(flow.source.fileno(), 0) & ~select.POLLOUT  # the other way's
+            # POLLOUT on this socket concerns the flow in the opposite direction.
+            readable = ready.get(flow.source.fileno(), 0) & ~select.POLLOUT
             if readable and not flow.ended and not self._frozen:
                 self._take(flow)
             self._pass_on(flow)
         except BlockingIOError:
             return
-        except OSError:  # reset by either end: the other one hears of it
+        except OSError:  # A reset by either end is passed on to the other.
             self._end(flow)
 
     def _take(self, flow: _Flow) -> None:
@@ -268,7 +271,7 @@ class Relay:
         return piece[:at] + bytes([piece[at] ^ 0x10]) + piece[at + 1 :]
 
     def _pause_s(self, now: float) -> float:
-        """How long until the rate allows the next piece."""
+        """Returns the seconds until the rate limit allows the next send."""
         if self.rate is None:
             return 0.0
         self._allowance += (now - self._counted_at) * self.rate

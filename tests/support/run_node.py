@@ -1,4 +1,4 @@
-"""`kvstore node` with its options as JSON: reading a command line is half of what a start costs."""
+"""Runs `kvstore node` with JSON options. Skipping the CLI parser halves the start-up time."""
 
 import json
 import os

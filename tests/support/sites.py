@@ -1,4 +1,4 @@
-"""A whole cluster as it is deployed: masters on etcd, and nodes on hosts with two links each.
+"""Runs a production-like cluster: masters on etcd, and nodes on hosts with two links each.
 
 REQUIRES: the program runs in a network of its own (`links.in_own_network`). It is the host of etcd,
 the masters and the clients. Network n is a bridge, on which that host has the address 10.9.n.1.
@@ -27,7 +27,7 @@ PATIENT = {"timeout_s": 5, "match_timeout_s": 2}
 
 
 class Daemon:
-    """What a rollout and a monitor see of a process."""
+    """Queries a daemon's readiness and metrics endpoints, as deployment tools do."""
 
     metrics: str
 
@@ -46,7 +46,7 @@ class Daemon:
 
 
 class Master(MasterProcess, Daemon):
-    """It listens on both networks. `address` is on the first."""
+    """Runs a master that listens on both networks. `address` is on the first network."""
 
     def __init__(self, site, number):
         self.name, self.metrics = f"master{number}", f"127.0.0.1:{METRICS_PORT + number}"
@@ -60,14 +60,16 @@ class Master(MasterProcess, Daemon):
         super().start()
 
     def stop(self):
-        """By SIGTERM; its exit code."""
+        """Stops the master with SIGTERM, and returns its exit code."""
         self.process.terminate()
         self.process.stdout.close()
         return self.process.wait(STOP_TIMEOUT_S)
 
 
 class Node(NodeProcess, Daemon):
-    """It has a host of its own, an SSD, a kept pool, and the first address of each master."""
+    """Runs a node on its own host, with an SSD tier and warm restarts. The node is given only the
+    first address of each master.
+    """
 
     def __init__(self, site, number):
         self.name = f"node{number}"
@@ -92,12 +94,12 @@ class Node(NodeProcess, Daemon):
             ssd=site.folder / f"{self.name}-ssd",
             ssd_capacity=SSD_MIB * MIB,
             keep_pool=holder.path,
-            hot_fraction=0,  # Every copy is then a repair's or a drain's.
+            hot_fraction=0,  # With hot-block replication off, only repairs and drains copy.
         )
 
     @contextmanager
     def unplugged(self, network):
-        """The switch's port is down meanwhile."""
+        """Takes the node's switch port down for the duration of the `with` block."""
         run(f"ip link set {self.name}-{network} down")
         try:
             yield
@@ -105,14 +107,14 @@ class Node(NodeProcess, Daemon):
             run(f"ip link set {self.name}-{network} up")
 
     def keys(self, spec):
-        """Returns those of the blocks that it holds, in any tier."""
+        """Returns the keys of the blocks that the node holds in any tier."""
         options = {"token": TOKEN, "transport": "tcp", **PATIENT}
         with kvstore.connect(self.address, spec, **options) as store:
             return {block.key for block in store.list()}
 
 
 class Site(ExitStack):
-    """All daemons are ready when `start` returns."""
+    """Owns etcd, the masters and the nodes. `start` returns when all of them are ready."""
 
     def __init__(self, folder):
         super().__init__()
@@ -121,10 +123,10 @@ class Site(ExitStack):
 
     def start(self):
         run("mount -t tmpfs none /run")
-        run("mount -t sysfs none /sys")  # It shows the NICs of this network.
+        run("mount -t sysfs none /sys")  # A new sysfs mount shows this namespace's NICs.
         run("ip link set lo up")
         for n in range(NETWORKS):
-            # A bridge would else take the lowest address of its ports, which changes.
+            # Without a fixed MAC address, a bridge takes its ports' lowest, which can change.
             run(f"ip link add switch{n} address 02:00:00:00:0{n}:01 up type bridge")
             run(f"ip address add 10.9.{n}.1/24 dev switch{n}")
         self.etcd = EtcdProcess(self.folder)
@@ -154,7 +156,7 @@ class Site(ExitStack):
         return self.enter_context(kvstore.connect(self.address, spec, **options))
 
     def states(self, node):
-        """Returns what each master that lists the node says of it."""
+        """Returns the node's status from each master that lists it."""
         maps = (_core.nodes_at(each.address, TOKEN.encode(), 10**10)[0] for each in self.masters)
         return [state for nodes in maps for state in nodes if node.address in state["paths"]]
 

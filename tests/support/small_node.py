@@ -1,7 +1,7 @@
-"""A node in a process of its own with deadlines as short as a test wants, and what is seen of it.
+"""Runs a node in a child process with arbitrarily short timeouts, and lets tests inspect it.
 
-The child, this file run by name, is a `_core.Node` and a `_core.Server`. `kvstore node` is the same
-two objects behind options for people; these deadlines are not among them.
+The child runs this file, which creates a `_core.Node` and a `_core.Server` directly, because
+`kvstore node` has no flags for these timeouts.
 """
 
 import ctypes
@@ -37,15 +37,16 @@ DEFAULTS: dict[str, Any] = {
     "stall_ns": 0,
     "io_threads": 2,
     "connections_max": 4096,
-    "limits": {},  # RLIMIT_...: value, set before anything else
-    "without_privileges": False,  # root becomes nobody
-    "own_pids": False,  # as in a container: processes outside have no names there
-    "cgroup": None,  # [what /proc/self/cgroup says, {file below /sys/fs/cgroup: text}]
+    "limits": {},  # The child first applies these limits, given as {"RLIMIT_...": value}.
+    "without_privileges": False,  # If true, a root process switches to the user nobody.
+    "own_pids": False,  # If true, the node gets its own pid namespace, as in a container.
+    # A fake cgroup is given as [text of /proc/self/cgroup, {file in /sys/fs/cgroup: text}].
+    "cgroup": None,
 }
 
 
 class SmallNode(Told):
-    """The process. `ask` it for counts, events, usage, audit, settle, stop."""
+    """Controls the node's process. `ask` accepts counts, events, usage, audit, settle and stop."""
 
     def __init__(
         self, folder: Path, *, environment: dict[str, str] | None = None, **options: Any
@@ -65,14 +66,14 @@ class SmallNode(Told):
         self.unix = next((a for a in addresses if a.startswith("/")), "")
 
     def reborn(self) -> "SmallNode":
-        """Another process at the same addresses."""
+        """Starts a new node process at the same addresses."""
         return SmallNode(self.folder, **{**self.options, "listen": [self.tcp]})
 
     def address(self, transport: str) -> str:
         return self.tcp if transport == "tcp" else self.unix
 
     def connect(self, transport: str, **options: Any) -> kvstore.Store:
-        """A real client."""
+        """Returns a regular kvstore client that is connected to this node."""
         patient = {"timeout_s": 5.0, "match_timeout_s": 5.0}
         options = {"token": TOKEN, "transport": transport, **patient, **options}
         return kvstore.connect(self.address(transport), ANY, **options)
@@ -87,7 +88,7 @@ class SmallNode(Told):
         return dict(self.ask("usage"))
 
     def assert_idle(self, timeout_s: float = 10) -> dict[str, int]:
-        """Soon nothing is granted, leased or viewed, and the accounts agree."""
+        """Waits until the node has no grants, leases or views, and then audits it."""
         usage: dict[str, int] = {}
 
         def idle() -> bool:
@@ -101,7 +102,7 @@ class SmallNode(Told):
 
 @contextmanager
 def small_node(folder: Path, **options: Any) -> Iterator[SmallNode]:
-    """In the end its accounts agree, unless it was killed."""
+    """Yields a running node, and audits it on exit unless it was killed."""
     with SmallNode(folder, **options) as node:
         assert "error" not in node.started, node.started
         yield node
@@ -113,7 +114,7 @@ def small_node(folder: Path, **options: Any) -> Iterator[SmallNode]:
 
 
 def pretend_cgroup(own: str, files: dict[str, str]) -> None:
-    """In a mount namespace of its own, so that no group of this machine is touched."""
+    """Fakes the cgroup files in a private mount namespace, leaving the real cgroups untouched."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def check(result: int) -> None:
@@ -132,7 +133,7 @@ def pretend_cgroup(own: str, files: dict[str, str]) -> None:
 
 
 def own_pids() -> None:
-    """Goes on in a child with a pid namespace of its own."""
+    """Forks into a new pid namespace, and returns only in the child."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWPID) != 0:
         raise OSError(ctypes.get_errno(), "no pid namespace")
     if child := os.fork():
@@ -153,7 +154,7 @@ def open_node(options: dict[str, Any]) -> tuple[_core.Node, _core.Server]:
 
 
 class Actor:
-    """What the parent may ask."""
+    """Exposes the operations that the parent process can call with `ask`."""
 
     def __init__(self, node: _core.Node, server: _core.Server) -> None:
         store = _core.Store(node, b"the node's own namespace".ljust(32), 1 << 20)

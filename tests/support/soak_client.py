@@ -1,7 +1,7 @@
-"""One client of the soak, a process of its own: random calls, and what came of them.
+"""Runs one client of the soak test in a child process, which makes random calls.
 
-Told `run`, it works for that many seconds and answers what it has seen since the last time. A
-block's number is its name's; its length is of its number too, so any client can check any block.
+The `run` command works for a given time, and returns the counts of outcomes. A block's contents and
+length derive from its name, so any client can verify any block.
 """
 
 import json
@@ -32,7 +32,7 @@ EXPECTED = (
 
 
 class SoakClient(Told):
-    """The process."""
+    """Controls the child process of one soak client."""
 
     def __init__(self, node: SmallNode, address: str, transport: str, seed: int) -> None:
         options = {"address": address, "transport": transport, "seed": seed}
@@ -45,7 +45,7 @@ def length_of(number: int) -> int:
 
 
 def connect(address: str, transport: str) -> kvstore.Store:
-    """In a few tries, where many start at once: the store's calls shall have little time."""
+    """Connects with retries, because the short timeout may expire when many clients start."""
 
     def once() -> kvstore.Store:
         return kvstore.connect(address, SPEC, token=TOKEN, transport=transport, timeout_s=2.0)
@@ -57,7 +57,7 @@ def connect(address: str, transport: str) -> kvstore.Store:
 
 
 class Actor:
-    """The calls, chosen by `seed`."""
+    """Makes random store calls in a sequence that `seed` determines."""
 
     def __init__(self, address: str, transport: str, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -65,7 +65,7 @@ class Actor:
         self.seen: Counter[str] = Counter()
 
     def run(self, seconds: float) -> dict[str, Any]:
-        """Counts by kind of what came out, `wrong` among them; and what this process uses."""
+        """Runs for `seconds`. Returns outcome counts, including `wrong`, and resource usage."""
         self.seen.clear()
         calls = [self.put, self.put, self.get, self.get, self.get, self.read, self.view, self.write]
         calls += [self.put_async, self.get_async, self.cancel, self.remove]
@@ -114,7 +114,7 @@ class Actor:
         self.compare(numbers, self.store.get(names(numbers), targets), targets)
 
     def read(self) -> None:
-        """Under a lease, some of them a little later."""
+        """Reads blocks under a lease, sometimes after a short delay."""
         numbers = self.some(3)
         with self.store.match_prefix(names(numbers)) as hit:
             held = numbers[: hit.blocks]
@@ -132,7 +132,7 @@ class Actor:
                     piece.release()
 
     def write(self) -> None:
-        """In parts; sometimes given up in the middle."""
+        """Writes a block in parts, and sometimes abandons it partway."""
         number = self.chance.randrange(NAMES)
         length = length_of(number)
         data = block(number, length)

@@ -1,4 +1,4 @@
-"""Blocks for the tests of the SSD tier; their bytes follow from their names."""
+"""Provides blocks for the SSD tier's tests, whose contents derive from their names."""
 
 import random
 from collections.abc import Callable
@@ -14,7 +14,7 @@ Open = Callable[..., kvstore.Store]
 
 
 def block(name: str, length: int = BLOCK) -> bytes:
-    """Bytes that follow from the name."""
+    """Returns pseudo-random bytes that are seeded by `name`."""
     return random.Random(name).randbytes(length)
 
 
@@ -28,7 +28,7 @@ def put(store: kvstore.Store, wanted: list[str], length: int = BLOCK) -> None:
 
 
 def held(store: kvstore.Store, wanted: list[str], length: int = BLOCK) -> list[str]:
-    """Which of them can be read; all that can must be right."""
+    """Returns the names in `wanted` that can be read, and verifies their contents."""
     found = []
     for name in wanted:
         out = bytearray(length)

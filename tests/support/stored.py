@@ -1,4 +1,4 @@
-"""A cluster whose masters store their members. It has a token, and a tenant with a quota."""
+"""Provides a cluster with persistent membership, a token, and a tenant with a quota."""
 
 import re
 import urllib.error
@@ -24,7 +24,7 @@ TIMEOUT_S = 20
 
 
 class Stored(ExitStack):
-    """Two masters on etcd, or one with a state file."""
+    """Runs a cluster with either two masters on etcd, or one master with a state file."""
 
     def __init__(self, folder, kind, *etcd_flags):
         super().__init__()
@@ -46,7 +46,7 @@ class Stored(ExitStack):
         until(lambda: succeeds(lambda: call(self.address, SECRET, quota, TIMEOUT_S)))
 
     def node(self, host, *, ssd=False, kept=False, **options):
-        """It is ready when this returns."""
+        """Starts a node, and waits until it is ready."""
         if ssd:
             options |= {"ssd": str(self.folder / f"ssd-{host}"), "ssd_capacity": "32MiB"}
         if kept:
@@ -82,7 +82,7 @@ class Stored(ExitStack):
         return self.enter_context(kvstore.connect(address or self.address, spec, **options))
 
     def hasty(self):
-        """For calls that will not be answered."""
+        """Returns a store with short timeouts, for calls that are expected to time out."""
         return self.store(timeout_s=0.5, match_timeout_s=0.5)
 
     def objects(self, address=""):
@@ -116,7 +116,7 @@ def members(master):
 
 
 def readiness(node):
-    """What its latest process answers to the probe; nothing before that listens."""
+    """Returns the node's /readyz response, which is empty until the node listens."""
     pages = re.findall(r"page=(\S+)/metrics", node.log())
     try:
         with DIRECT.open(f"{pages[-1]}/readyz", timeout=TIMEOUT_S) as answer:

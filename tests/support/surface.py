@@ -1,4 +1,4 @@
-"""Prints the public surface of the kvstore that is importable here, one promise a line.
+"""Prints the public API of the importable kvstore package, one compatibility guarantee per line.
 
 tests/golden/surface-VERSION.txt is this output for a release. An addition makes new lines and
 changes none, unless it moves a positional argument or adds a required one.
@@ -28,11 +28,11 @@ from kvstore.master import kvstore_pb2
 if Path(kvstore.__file__).with_name("daemon").is_dir():
     from kvstore.daemon import metrics
     from kvstore.daemon.log import Log
-else:  # a release up to 0.3
+else:  # Releases up to 0.3 have no `daemon` package.
     from kvstore import metrics
     from kvstore.log import Log
 
-ADAPTERS = {  # with the names that users write; none stands for the module's __all__
+ADAPTERS = {  # Each adapter module maps to its public names; an empty tuple means its `__all__`.
     "integrations.vllm": (),
     "integrations.vllm_plugin": ("register",),
     "integrations.sglang": ("KvstoreHiCache",),
@@ -41,7 +41,7 @@ ADAPTERS = {  # with the names that users write; none stands for the module's __
     "integrations.mooncake": (),
     "compat.mooncake.store": ("MooncakeDistributedStore", "ReplicateConfig"),
 }
-# Their constructors take objects that the package does not export, so no program can call them.
+# Users cannot construct these classes, because the constructors take private types.
 MADE_BY_THE_STORE = {
     "GetResult",
     "GroupCache",
@@ -57,7 +57,7 @@ MADE_BY_THE_STORE = {
     "Transfer",
     "Writing",
 }
-VARIABLE = r'"(KVSTORE_[A-Z_]+)"'  # The source names an environment variable so.
+VARIABLE = r'"(KVSTORE_[A-Z_]+)"'  # This pattern finds environment variables in source code.
 
 
 def arguments(name, call):
@@ -90,7 +90,7 @@ def members(name, kind):
     if issubclass(kind, BaseException):
         yield from (f"{name} is a {base.__name__}" for base in kind.__mro__[1:-2])
     if name.endswith(("Options", "BlockSpec", "Keys")) and not issubclass(kind, BaseException):
-        yield from arguments(name, kind)  # Users make these; the store makes the others.
+        yield from arguments(name, kind)  # Only constructors that users call are public API.
     if dataclasses.is_dataclass(kind):
         yield from (
             f"{name}.{each.name}" for each in dataclasses.fields(kind) if each.name[0] != "_"
@@ -157,7 +157,7 @@ def fields(scope, messages, enums):
 
 
 def metrics_of_daemons():
-    """Those that need no other figures to be listed."""
+    """Yields the daemons' metrics that can be listed without real measurements."""
     state = collections.defaultdict(int, copied_bytes={})
     yield from described(
         *metrics.node_figures(collections.defaultdict(int), state),
@@ -170,7 +170,7 @@ def metrics_of_daemons():
 
 
 class Absent(type):
-    """A class of an engine that is not installed. It has every attribute."""
+    """Creates stubs, which have every attribute, for the classes of an uninstalled engine."""
 
     def __getattr__(cls, name):
         if name.startswith("__"):
@@ -179,7 +179,7 @@ class Absent(type):
 
 
 class AbsentEngines:
-    """An import hook, so that the adapters can be looked at without their engines."""
+    """This import hook stubs out the engines, so that their adapters can be inspected."""
 
     def find_spec(self, name, *_):
         wanted = name.partition(".")[0] in ("vllm", "sglang", "transformers", "torch")
@@ -195,7 +195,7 @@ class AbsentEngines:
 
 
 def known_options(start):
-    """As an adapter lists them when it refuses an unknown one."""
+    """Returns an adapter's options, parsed from its error message for an unknown option."""
     try:
         start()
     except kvstore.InvalidArgument as error:
@@ -242,7 +242,7 @@ def adapters():
 
 
 def since_0_3():
-    """REQUIRES: adapters() has run, so that the engines are not needed."""
+    """Yields the API tracked since 0.3. Run adapters() first, because it stubs out the engines."""
     from kvstore.integrations import vllm_options, vllm_tier
 
     yield from members("kvstore.integrations.vllm_tier.KvstoreTier", vllm_tier.KvstoreTier)
@@ -260,8 +260,8 @@ def since_0_3():
 
 
 def since_0_4():
-    """The constructors of the other classes that users make, and the adapters' modules that
-    engines' configurations name.
+    """Yields the API tracked since 0.4: the remaining public constructors, and the adapter modules
+    that engine configurations refer to.
     """
     for name in kvstore.__all__:
         kind = getattr(kvstore, name)

@@ -1,10 +1,10 @@
-"""Sets the protocol's waits (cpp/values/timing.h), here and in the daemons that start later."""
+"""Overrides the timeouts of cpp/values/timing.h, in this process and in daemons started later."""
 
 from contextlib import contextmanager
 
 from kvstore import _core
 
-# On a busy machine the defaults of these pass by chance.
+# These timeouts are raised, because their defaults can expire by chance on a busy machine.
 PATIENT = {"connect": 20, "master_turn": 5, "put_report": 2, "pin_report": 2, "ssd_promote": 5}
 
 changed = {}

@@ -1,7 +1,7 @@
-"""Processes of ours that are told what to do in lines of JSON, and answer in such lines.
+"""Controls child processes through commands and replies that are sent as lines of JSON.
 
-A child is a file of this folder run by name; it ends with its stdin, so none outlives a test that
-was killed. What it writes to stderr is kept and shown when something fails.
+A child runs a file of this folder, and exits when its stdin closes, so it cannot outlive a killed
+test. Its stderr is saved, and shown on failure.
 """
 
 import json
@@ -24,7 +24,7 @@ ANSWER_TIMEOUT_S = 30.0
 
 
 class Told:
-    """The parent's end: `ask`, and signals by its own pid."""
+    """Starts a child process, to which the test can send commands (`ask`) and signals."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Told:
         self._rest = b""
 
     def answer(self, timeout_s: float = ANSWER_TIMEOUT_S) -> Any:
-        """Its next line. AssertionError with its log if none comes."""
+        """Returns the child's next reply. Raises AssertionError with its log if none arrives."""
         assert self.process.stdout is not None
         deadline = time.monotonic() + timeout_s
         while b"\n" not in self._rest:
@@ -70,7 +70,7 @@ class Told:
         return answer
 
     def ask_in_vain(self, what: str, *arguments: Any) -> str:
-        """What it raises, by name."""
+        """Sends a command that must fail, and returns the name of the exception."""
         self.tell(what, *arguments)
         return str(self.answer()["raised"])
 
@@ -90,14 +90,14 @@ class Told:
         self.process.wait()
 
     def end(self) -> int:
-        """Kindly at first; its exit code."""
+        """Stops the child, gracefully if possible, and returns its exit code."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         if self.process.poll() is None:
             self.resume()
         try:
             self.process.stdin.close()
-        except BrokenPipeError:  # it is dead, and something was not written yet
+        except BrokenPipeError:  # The child died before buffered input was flushed.
             self.process.poll()
         try:
             self.process.wait(30)
@@ -117,7 +117,7 @@ class Told:
 
 
 def serve_lines(actor: Any) -> None:
-    """The child's end: each line names a method of `actor` and its arguments."""
+    """Runs the child's command loop. Each line names a method of `actor` and its arguments."""
     for line in sys.stdin:
         what, *arguments = json.loads(line)
         try:
@@ -142,7 +142,7 @@ def num_descriptors(pid: int) -> int:
 
 
 def state_of(pid: int) -> str:
-    """As in /proc: T stopped, Z dead."""
+    """Returns a process's state letter from /proc, such as T (stopped) or Z (zombie)."""
     return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0]
 
 

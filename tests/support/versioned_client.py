@@ -1,7 +1,7 @@
-"""A client that uses only what 0.1.0 had: `versioned_client.py ACTION PLACE [TRANSPORT]`.
+"""`versioned_client.py ACTION PLACE [TRANSPORT]` is a client that uses only the 0.1.0 API.
 
-It runs with the release or with today's package. `write` and `read` work on a node or a master;
-`write-ssd` makes the folders, separated by commas, that tests/golden/ssd-VERSION.tar.xz holds.
+It runs on old releases and on the current package. `write` and `read` take a node or a master.
+`write-ssd` creates the comma-separated folders for tests/golden/ssd-VERSION.tar.xz.
 """
 
 import sys
@@ -13,14 +13,14 @@ import kvstore
 SPEC = kvstore.BlockSpec("promise", dtype="float16", layers=2, kv_heads=2, head_dim=64)
 NAMED = kvstore.BlockSpec("promise names", block_bytes=None)
 SIZES = {"tiny": 1, "inline": 5000, "odd": 300_001, "parts": (1 << 20) + 3}
-PINNED = "odd"  # Since 0.3.0 an SSD keeps the pin.
+PINNED = "odd"  # Since 0.3.0, the SSD tier preserves this block's pin.
 BLOCKS = 40
-FILLERS = 20  # of a MiB each, so that several folders all get blocks
+FILLERS = 20  # This many 1 MiB filler blocks ensure that every SSD folder gets some.
 SSD = {"dram": "16MiB", "ssd_capacity": "128MiB", "timeout_s": 30}
 
 
 def payload(size):
-    """The period is prime, so that a shift shows, and short, so that the folder compresses."""
+    """Returns a repeating pattern. Its period is prime to expose shifts, and short to compress."""
     return ((np.arange(size) % 8191 * 31 + size) % 251).astype(np.uint8)
 
 

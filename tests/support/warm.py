@@ -1,4 +1,4 @@
-"""Python processes that are forked from a warm parent, since imports are most of a daemon's start.
+"""Starts Python processes quickly by forking a "warm" parent that has already done the imports.
 
 A `WarmPython` is a real child of the test's process, and ends as any interpreter does. Tests of a
 program's start or of its imports use `subprocess` instead. This file is the warm parent's program.
@@ -38,7 +38,7 @@ def _read_at_start(environment):
 
 
 class OtherHost(list):
-    """The words before a command that give it the boot id in this file."""
+    """Builds a command prefix that simulates another host by mounting a fake boot id file."""
 
     def __init__(self, boot_id):
         self.boot_id = str(boot_id)
@@ -47,7 +47,7 @@ class OtherHost(list):
 
 
 class Parent:
-    """The test's end of the warm parent, which starts when it is first needed."""
+    """Controls the fork server (the "warm parent"), which starts when it is first needed."""
 
     current = None
 
@@ -65,7 +65,8 @@ class Parent:
                     self._process = subprocess.Popen(
                         [sys.executable, __file__], stdin=self._theirs, env=self.environment
                     )
-            _checked(_libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0))  # It adopts the orphan.
+            # As a subreaper, the test's process adopts the forked child once it is orphaned.
+            _checked(_libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0))
             try:
                 socket.send_fds(self._ours, [json.dumps(request).encode()], descriptors)
                 pid = self._ours.recv(32)
@@ -84,7 +85,7 @@ class Parent:
 
 @contextmanager
 def warm_parent(timing):
-    """Its children get the waits that the dictionary `timing` has when they start."""
+    """Enables the fork server. Each child uses the timeouts that `timing` holds at its start."""
     Parent.current = parent = Parent(timing)
     try:
         yield
@@ -94,10 +95,10 @@ def warm_parent(timing):
 
 
 class WarmPython(subprocess.Popen):
-    """Runs `python FILE ...` or `python -m MODULE ...`, after the words `host`.
+    """Runs `python FILE ...` or `python -m MODULE ...`, with the command prefix `host`.
 
-    It starts a new interpreter, with the default timing, where a fork would not be the same: for
-    another package or network, and outside pytest.
+    The process is normally forked. For another package or network, and outside pytest, a new
+    interpreter starts instead, with the default timeouts.
     """
 
     def __init__(
@@ -138,7 +139,7 @@ class WarmPython(subprocess.Popen):
 
 
 def _serve():
-    """Returns only in a child, with its request."""
+    """Forks a child for each request. Returns only in a child, with that child's request."""
     with socket.socket(fileno=os.dup(0)) as test:
         while True:
             request, streams, _, _ = socket.recv_fds(test, 1 << 18, 3)
@@ -185,5 +186,5 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     for module in IMPORTED:
         importlib.import_module(module)
-    gc.freeze()  # Else each child's collections would copy all pages.
+    gc.freeze()  # Otherwise garbage collection in each child would copy all shared pages.
     _become(**_serve())

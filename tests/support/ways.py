@@ -1,7 +1,7 @@
-"""Ways to a store: in process, over shared memory, over TCP in its forms; and stores that stumble.
+"""Lets one test run on every transport: in-process, shared memory, TCP variants and UCX.
 
-What a test does with one `Way` it may do with each: `kvstore.open` and `kvstore.connect` promise
-the same. Nodes are shared by tests that want the same options; each test leaves its node empty.
+`kvstore.open` and `kvstore.connect` have the same contract, so a test can use any `Way`. Tests with
+the same options share a node, and each test leaves it empty.
 """
 
 import os
@@ -25,7 +25,7 @@ from kvstore.local import look_for_ucx
 PLAIN = ("local", "shm", "tcp")
 REMOTE = ("shm", "tcp")
 WAYS = ("local", "shm", "tcp", "tcp6", "tcp unix", "relay", "ucx")
-LATE = ("late local", "late shm", "late tcp")  # step by step, each of them late
+LATE = ("late local", "late shm", "late tcp")  # These variants delay each step of a put or get.
 SEED = 20240611
 
 _TO_THE_END = (1 << 64) - 1
@@ -33,7 +33,7 @@ _OF_THE_NODE = ("lease_s", "view_fraction", "reserve_blocks")
 
 
 def has_ipv6() -> bool:
-    """Whether [::1] is there."""
+    """Returns whether the IPv6 loopback address is available."""
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as probe:
             probe.bind(("::1", 0))
@@ -43,20 +43,20 @@ def has_ipv6() -> bool:
 
 
 def missing_ucx() -> str:
-    """Why there is no UCX here, or nothing."""
+    """Returns the reason why UCX is unavailable, or an empty string if it is available."""
     look_for_ucx()
     return _core.ucx_version()[1]
 
 
 class Nodes:
-    """Running nodes by their options."""
+    """Caches running nodes by their options, so that tests can share them."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._nodes: dict[tuple[tuple[str, Any], ...], NodeProcess] = {}
 
     def take(self, **options: Any) -> NodeProcess:
-        """A populated node with nothing in it."""
+        """Returns an empty node with these options, and starts one if needed."""
         key = (("ucx", offers_ucx()), *sorted(options.items()))
         if key not in self._nodes:
             listen = ["127.0.0.1:0", *(["[::1]:0"] if has_ipv6() else [])]
@@ -64,19 +64,19 @@ class Nodes:
         return self._nodes[key]
 
     def discard(self, node: NodeProcess) -> None:
-        """It is in no state for another test."""
+        """Kills a node that is unfit for reuse by another test."""
         self._nodes = {key: each for key, each in self._nodes.items() if each is not node}
         node.kill()
 
     def stop(self) -> None:
-        """All of them, in order."""
+        """Stops all nodes gracefully."""
         with ExitStack() as stack:
             for node in self._nodes.values():
                 stack.enter_context(node)
 
 
 class Way:
-    """One way to a store."""
+    """Opens stores over one transport, which `name` selects."""
 
     def __init__(self, name: str, nodes: Nodes, folder: Path) -> None:
         self.name = name
@@ -84,16 +84,14 @@ class Way:
         self.folder = folder
         self.local = name.endswith("local")
         self.shares_memory = name.endswith(("local", "shm"))
-        self.pid = os.getpid()  # of whom the memory is, once opened
-        self.slow = name == "relay"  # tens of megabytes a second
+        self.pid = os.getpid()  # Once a store is open, this is the process that owns its pool.
+        self.slow = name == "relay"  # The relay carries only tens of megabytes per second.
 
     @contextmanager
     def opened(
         self, spec: kvstore.BlockSpec = ANY, *, dram: int = 8 * MIB, **options: Any
     ) -> Iterator[Any]:
-        """A populated, empty store (`builders.opened` where it is local). At the end of the test
-        nothing is held and the accounts agree.
-        """
+        """Yields an empty store with a pre-faulted pool, and checks for leaks on exit."""
         options.setdefault("timeout_s", CALL_TIMEOUT_S)
         with ExitStack() as stack:
             if self.local:
@@ -120,14 +118,14 @@ class Way:
             print(f"---- log of the node at {node.address}\n{node.log()}")
             self.nodes.discard(node)
             raise
-        if usage.slots:  # blocks of namespaces the test has attached to
+        if usage.slots:  # The test has left blocks in other namespaces.
             self.nodes.discard(node)
 
     @contextmanager
     def connect(
         self, node: NodeProcess, spec: kvstore.BlockSpec = ANY, **options: Any
     ) -> Iterator[kvstore.Store]:
-        """A store of that node, by this way."""
+        """Yields a store that is connected to `node` over this transport."""
         options.setdefault("timeout_s", CALL_TIMEOUT_S)
         options.setdefault("match_timeout_s", CALL_TIMEOUT_S)
         address = node.path if "unix" in self.name else node.addresses["6" in self.name]
@@ -149,7 +147,7 @@ GET_STEPS = ("lookup", "read", "release")
 
 
 class Stepped:
-    """A store whose put and get are the steps of the transport, with `at(step)` before each.
+    """Wraps a store to run puts and gets as separate steps, and calls `at(step)` before each.
 
     `at` may sleep, raise, or return a shorter timeout (nanoseconds) for the step.
     """
@@ -180,7 +178,7 @@ class Stepped:
         chain: bool = True,
         timeout: float | None = None,
     ) -> kvstore.PutResult:
-        """reserve → write → commit"""
+        """Puts blocks in three steps: reserve, write and commit."""
         array, version, texts = self._store._resolve(keys)
         buffers = sources(self._store.spec, blocks, len(array) - skip_blocks, skip_blocks)
         lengths = [buffers.block_bytes(i) for i in range(buffers.num_blocks)]
@@ -199,7 +197,7 @@ class Stepped:
         return kvstore.PutResult(codes, parent_held=parent_held or not skip_blocks, message=message)
 
     def get(self, keys: Any, out: Any, *, timeout: float | None = None) -> kvstore.GetResult:
-        """lookup → read → release"""
+        """Gets blocks in three steps: lookup, read and release."""
         array, _, _ = self._store._resolve(keys)
         buffers = buffers_of(self._store.spec, out, len(array), writable=True)
         self._at("lookup")
@@ -212,12 +210,12 @@ class Stepped:
 
 
 class Late(Stepped):
-    """Each step comes a little late, a seeded while."""
+    """Delays each step by a seeded random time of up to 2 ms."""
 
     def __init__(self, store: kvstore.Store) -> None:
         random_s = random.Random(SEED)
 
         def at(step: str) -> None:
-            time.sleep(random_s.random() * 0.002)  # what is being tested, no wait
+            time.sleep(random_s.random() * 0.002)  # The delay is the injected fault.
 
         super().__init__(store, at)
