@@ -109,10 +109,10 @@ class Outcome:
 
 
 CAVEATS: Final = {
-    "stand-in trace": "recorded chats with generated tool calls, for the papers' trace of 23,608 "
-    "requests, which could not be had",
-    "made trace": "synthetic requests, drawn at random by the means that the paper gives",
-    "cost model": "times are computed, by a model that was fitted on figures of the papers; "
+    "stand-in trace": "recorded chats with generated tool calls replace the papers' trace of "
+    "23,608 requests, which was unavailable",
+    "made trace": "requests are generated at random, with the mean lengths that the paper gives",
+    "cost model": "times are computed by a model that was fitted to the papers' figures; "
     "nothing was measured on a GPU",
 }
 

@@ -87,19 +87,21 @@ def draw(plot: Plot, figures: Figures) -> str:
 
 HEADING: Final = f"""# The papers' results, and ours
 
-`kvstore sim paper` writes this page. The papers are those of Mooncake: arXiv:2407.00079 ("the
-report") and FAST 2025. Their machines, eight A800 each, are a cost model here
-(`kvstore/conductor/cost.py` names what it was fitted on); nothing was measured on a GPU. TTFT is
-the time to the first token, and TBT the time between tokens. In pictures the paper's values are
-pale or dashed. Each check has a band, and one of these verdicts:
+This page compares kvstore's simulator with two Mooncake papers: arXiv:2407.00079 ("the report")
+and FAST 2025. The command `kvstore sim paper` generates the page. Nothing was measured on a GPU.
+A cost model (`kvstore/conductor/cost.py`) replaces the papers' machines, which had eight A800 GPUs
+each. TTFT is the time to first token, and TBT is the time between tokens. The charts show the
+papers' values pale or dashed.
+
+Each check has a band of accepted values, and gets one of these verdicts:
 
 - REPRODUCED: our value is inside a two-sided band, and within {NEAR:.0%} of the paper's.
-- DIRECTION ONLY: it is inside its band, but that band has one side only or the error is larger.
-  The claim holds, and the number is not confirmed.
-- FAILED: it is outside its band.
-- not scored: a setting or a reading was chosen by looking at this value.
+- DIRECTION ONLY: our value is inside the band, which supports the paper's claim, but the band is
+  one-sided or the error exceeds {NEAR:.0%}.
+- FAILED: our value is outside the accepted band.
+- not scored: the paper's value was used to tune the experiment.
 
-The last column says what is not as the papers had it:
+The last column of each table says how our setup differs from the papers':
 
 """
 

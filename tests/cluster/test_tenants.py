@@ -142,7 +142,7 @@ def refusal_of(line, number):
 def test_every_wire_message_wants_a_token_and_a_tenant_sends_only_its_own(pool):
     own = """Match Exists Reserve ReserveMore Write Commit Put Lookup Redeem Get Read Release
         MakeView Ticket Verify Complain Apply Clear List Usage Leave Settle Locate Nodes
-        Call Explain Demand Watch Sever Defer Chain MatchGroups ReplayCounters Probe"""
+        Call Explain HitStats Watch Sever Defer Chain MatchGroups ClientCounters Probe"""
     types = re.findall(r"^(\d\d| \d) ([A-Z]\w+)", raw.WIRE.read_text(), re.MULTILINE)
     numbers = {name: int(number) for number, name in types}
     assert sorted(numbers.values()) == list(range(1, 90))

@@ -44,7 +44,7 @@ class Writer final : public SessionActor {
     }
     if (batch_ != nullptr && world_.chance(world_.plan.stop_permille)) {
       asleep_until_ = world_.step + 50 + static_cast<int>(world_.below(400));
-      ++world_.client_counters.stops;
+      ++world_.event_counts.stops;
       world_.say("writer of %u stops until %d", number_of(keys_[0]), asleep_until_);
     }
   }
@@ -76,7 +76,7 @@ class Writer final : public SessionActor {
     if (version_ == 0 || world_.below(2) == 0) version_ = core().space.version;
     chain_ = world_.below(4) != 0;
     const bool stuck = session_->stuck_bytes(world_.now) > core().limits.stuck_bytes_max;
-    world_.client_counters.stuck += stuck ? 1 : 0;
+    world_.event_counts.stuck += stuck ? 1 : 0;
     batch_ = session_->reserve({keys_, skip, lengths_, {}, version_, chain_}, world_.now);
     items_.assign(lengths_.size(), {});
     died_ = false;
@@ -102,17 +102,17 @@ class Writer final : public SessionActor {
           break;
         case Status::kExists:
           REQUIRE(held);
-          ++world_.client_counters.existed;
+          ++world_.event_counts.existed;
           break;
         case Status::kStale:
           REQUIRE_FALSE(current);
-          ++world_.client_counters.stale;
+          ++world_.event_counts.stale;
           break;
         default:
           REQUIRE(items_[i].told == Status::kOutOfSpace);
           if (!refused && !stuck) checker().refused(item.length, keys_);
           refused = true;
-          ++world_.client_counters.refused;
+          ++world_.event_counts.refused;
           world_.say("no room for %u, %lu bytes", number_of(item.key), item.length);
       }
     }
@@ -160,10 +160,10 @@ class Writer final : public SessionActor {
       if (items_[i].attempt == 0) continue;
       const bool committed = expected[i] == Status::kOk;
       checker().ended(items_[i].attempt, committed);
-      world_.client_counters.committed += committed ? 1 : 0;
-      world_.client_counters.existed += expected[i] == Status::kExists ? 1 : 0;
-      world_.client_counters.stale += expected[i] == Status::kStale ? 1 : 0;
-      world_.client_counters.aborted += expected[i] == Status::kCancelled ? 1 : 0;
+      world_.event_counts.committed += committed ? 1 : 0;
+      world_.event_counts.existed += expected[i] == Status::kExists ? 1 : 0;
+      world_.event_counts.stale += expected[i] == Status::kStale ? 1 : 0;
+      world_.event_counts.aborted += expected[i] == Status::kCancelled ? 1 : 0;
       world_.say("end put %u of %u: status %d", items_[i].attempt, number_of(batch_->items[i].key),
                  static_cast<int>(expected[i]));
     }
@@ -177,7 +177,7 @@ class Writer final : public SessionActor {
     } else {
       REQUIRE_FALSE(session_->abort(batch_->id));
     }
-    world_.client_counters.late += died_ ? 1 : 0;
+    world_.event_counts.late += died_ ? 1 : 0;
     batch_ = nullptr;
   }
 
@@ -217,7 +217,7 @@ class Leaseholder : public SessionActor {
     const Released released = session_->release(*lease_);
     REQUIRE((released == Released::kRevoked) == lease_->revoked);
     REQUIRE(lease_->ended);
-    world_.client_counters.revoked += lease_->revoked ? 1 : 0;
+    world_.event_counts.revoked += lease_->revoked ? 1 : 0;
     if (lease_->revoked) world_.say("reader of %u is told: revoked", number_of(keys_[0]));
     lease_ = nullptr;
   }
@@ -287,7 +287,7 @@ class Reader final : public Leaseholder {
       REQUIRE(copies_[i].size() == found->length);
       if (std::ranges::equal(checksums(copies_[i], kSimulatedPart), found->parts)) {
         checker().read(number_of(keys_[i]), copies_[i], version_);
-        ++world_.client_counters.reads;
+        ++world_.event_counts.reads;
         continue;
       }
       // A reader only reports corruption. The node verifies the block itself before dropping it.
@@ -295,7 +295,7 @@ class Reader final : public Leaseholder {
       const bool in_table = is_current(keys_[i], *found);
       REQUIRE_FALSE(core().blocks.scrubber.check(*found));
       if (in_table) checker().gone(keys_[i]);
-      ++world_.client_counters.corrupt;
+      ++world_.event_counts.corrupt;
       world_.say("corrupt %u", number_of(keys_[i]));
     }
   }
@@ -343,7 +343,7 @@ class Viewer final : public Leaseholder {
     const uint64_t bytes = core().limits.view_bytes;
     const bool granted = session_->make_view(*lease_);
     REQUIRE(granted == (bytes + lease_->bytes <= core().limits.view_bytes_max));
-    ++(granted ? world_.client_counters.views : world_.client_counters.views_refused);
+    ++(granted ? world_.event_counts.views : world_.event_counts.views_refused);
     if (!granted || lease_->items.empty()) {
       release();
       return;
@@ -370,7 +370,7 @@ class Operator final : public SessionActor {
     }
     if (world_.chance(world_.plan.death_permille)) {
       node_.kill(world_.below(node_.sessions.size()));
-      ++world_.client_counters.deaths;
+      ++world_.event_counts.deaths;
       world_.say("a session dies");
     }
     if (world_.chance(world_.plan.rot_permille)) rot(key);

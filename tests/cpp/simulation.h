@@ -88,7 +88,7 @@ inline std::string to_text(const Setup& plan) {
 }
 
 // Counts events across all runs, so that the test can check that each fault really occurred.
-struct ClientCounters {
+struct EventCounts {
   uint64_t committed = 0, existed = 0, stale = 0, refused = 0, aborted = 0, late = 0, stops = 0;
   uint64_t reads = 0, corrupt = 0, revoked = 0, views = 0, views_refused = 0, deaths = 0;
   uint64_t stuck = 0, evictions = 0;
@@ -151,8 +151,8 @@ struct SimulatedNode {
 
 struct World {
   // Creates two nodes that use the same keys, which would expose any shared global state.
-  World(uint64_t seed, bool printing, ClientCounters& counts)
-      : random(seed), plan(draw_plan(random)), client_counters(counts), prints(printing) {
+  World(uint64_t seed, bool printing, EventCounts& counts)
+      : random(seed), plan(draw_plan(random)), event_counts(counts), prints(printing) {
     for (int i = 0; i < 2; ++i) {
       nodes.push_back(std::make_unique<SimulatedNode>(*this, plan, random()));
     }
@@ -172,7 +172,7 @@ struct World {
 
   std::mt19937_64 random;
   const Setup plan;
-  ClientCounters& client_counters;
+  EventCounts& event_counts;
   const bool prints;
   Nanos now = 0;
   int step = 0;

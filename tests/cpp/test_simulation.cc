@@ -86,8 +86,8 @@ void check_progress(World& world, SimulatedNode& node) {
   REQUIRE(core.blocks.audit(0, 0) == "");
 }
 
-void run_schedule(uint64_t seed, bool printing, ClientCounters& client_counters) {
-  World world(seed, printing, client_counters);
+void run_schedule(uint64_t seed, bool printing, EventCounts& event_counts) {
+  World world(seed, printing, event_counts);
   const std::string plan = to_text(world.plan);
   INFO("KVSTORE_SEED=", seed, " draws ", plan);
   if (printing) printf("seed %lu: %s\n", seed, plan.c_str());
@@ -95,15 +95,15 @@ void run_schedule(uint64_t seed, bool printing, ClientCounters& client_counters)
   run_faults(world);
   heal(world);
   for (const auto& node : world.nodes) {
-    client_counters.evictions += node->core.blocks.table.counters().evictions;
+    event_counts.evictions += node->core.blocks.table.counters().evictions;
     check_progress(world, *node);
   }
 }
 
 TEST_CASE("seeded random schedules keep every promise and heal") {
-  ClientCounters client_counters;
+  EventCounts event_counts;
   if (const char* chosen = getenv("KVSTORE_SEED")) {
-    run_schedule(strtoull(chosen, nullptr, 10), true, client_counters);
+    run_schedule(strtoull(chosen, nullptr, 10), true, event_counts);
     return;
   }
   // Each seed is printed before it runs, so that a crash shows which seed caused it.
@@ -111,24 +111,24 @@ TEST_CASE("seeded random schedules keep every promise and heal") {
   for (uint64_t seed = 1; seed <= kSchedules; ++seed) {
     printf(" %lu", seed);
     fflush(stdout);
-    run_schedule(seed, false, client_counters);
+    run_schedule(seed, false, event_counts);
   }
   printf("\n");
-  CHECK(client_counters.committed > 1000);
-  CHECK(client_counters.reads > 1000);
-  CHECK(client_counters.existed > 20);
-  CHECK(client_counters.stale > 20);
-  CHECK(client_counters.refused > 20);
-  CHECK(client_counters.aborted > 20);
-  CHECK(client_counters.late > 20);
-  CHECK(client_counters.stops > 20);
-  CHECK(client_counters.corrupt > 20);
-  CHECK(client_counters.revoked > 20);
-  CHECK(client_counters.views > 20);
-  CHECK(client_counters.views_refused > 20);
-  CHECK(client_counters.deaths > 20);
-  CHECK(client_counters.stuck > 20);
-  CHECK(client_counters.evictions > 20);
+  CHECK(event_counts.committed > 1000);
+  CHECK(event_counts.reads > 1000);
+  CHECK(event_counts.existed > 20);
+  CHECK(event_counts.stale > 20);
+  CHECK(event_counts.refused > 20);
+  CHECK(event_counts.aborted > 20);
+  CHECK(event_counts.late > 20);
+  CHECK(event_counts.stops > 20);
+  CHECK(event_counts.corrupt > 20);
+  CHECK(event_counts.revoked > 20);
+  CHECK(event_counts.views > 20);
+  CHECK(event_counts.views_refused > 20);
+  CHECK(event_counts.deaths > 20);
+  CHECK(event_counts.stuck > 20);
+  CHECK(event_counts.evictions > 20);
 }
 
 }  // namespace

@@ -70,7 +70,7 @@ def tables() -> tuple[dict[str, int], dict[str, Fields]]:
                 fields[name].append(None)
             named = [each.split() for each in half.split(",") if each.strip()]
             fields[name] += [(field, kind) for field, kind in named]
-    return numbers, fields
+    return dict(sorted(numbers.items(), key=lambda item: item[1])), fields
 
 
 def type_of(name: str) -> int:

@@ -5,7 +5,6 @@ accounts agree. What is never a message, and hellos, are in test_hostile.py.
 import multiprocessing
 import os
 import random
-import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -205,6 +204,6 @@ def test_the_page_and_this_client_agree_on_every_type(tmp_path: Path) -> None:
     listed = [line.split(",")[0].strip().split(" ")[0] for line in names if "  k" in line]
     listed = [name.removeprefix("k") for name in listed]
     assert listed[:58] == sorted(numbers, key=numbers.__getitem__)
-    added = raw.WIRE.read_text().split("## Version 2")[1]
-    assert all(re.search(rf"\n{at} {name}\s", added) for at, name in enumerate(listed[58:], 59))
+    on_page = [(int(number), name) for number, name, _ in raw.listings() if number.strip()]
+    assert sorted(on_page) == list(enumerate(listed, 1))
     assert set(numbers) <= set(fields)

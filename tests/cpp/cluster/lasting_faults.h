@@ -120,15 +120,14 @@ class LastingFaults {
     cluster_.forget(node);
     const MasterHost& master = cluster_.masters.front();
     for (int space = 0; space < 1200; ++space) {
-      wire::Located member_records;
-      master.process->master->describe_membership("", &member_records, cluster_.now());
-      if (member_records.forgotten.empty()) break;
+      wire::Located membership;
+      master.process->master->describe_membership("", &membership, cluster_.now());
+      if (membership.forgotten.empty()) break;
       Connection connection(cluster_.network, master.host, wire::kVersionMax,
                             record_of(text_of("job ", space)));
       wire::Deferred reply{"no master answers"};
       if (connection.open(master.addresses.front(), kSecond) == Result::kDone)
-        connection.ask(wire::Defer{false, keys_of(0, 256), member_records.forgotten}, &reply,
-                       kSecond);
+        connection.ask(wire::Defer{false, keys_of(0, 256), membership.forgotten}, &reply, kSecond);
       calls_.on_returned("a removal in a new namespace", cluster_.now(),
                          {.done = reply.error.empty(), .error = reply.error});
     }
