@@ -1,4 +1,4 @@
-"""No node or disk that is away stops a removal, and none undoes one when it returns."""
+"""Tests that an absent node or disk does not block a removal, or undo it when it returns."""
 
 import json
 import resource
@@ -33,7 +33,7 @@ def cluster(request, tmp_path, monkeypatch, set_timing):
 
 
 def with_chains(cluster, **options):
-    """Returns a node that would bring back the chains 1 and 2, and a client."""
+    """Returns a node that would restore chains 1 and 2 after a restart, and a client."""
     node, store = cluster.node("a", **options), cluster.store()
     put(store, 1), put(store, 2)
     assert node.stop() == 0
@@ -200,7 +200,8 @@ def test_removals_go_on_beside_a_disk_that_takes_no_writes(cluster, recovers):
     node, _ = with_chains(cluster, ssd=True)
     store, objects = cluster.store(timeout_s=5), cluster.objects()
     limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
-    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))  # The log fits.
+    # This file size limit fails the SSD tier's writes, but leaves room for the node's log.
+    resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))
     assert store.remove(keys_of(store, 1)) == CHAIN_BLOCKS
     cluster.store(model="cleared").clear()
     assert [objects.upsert("key", value) for value in (b"old", b"new")] == [0, 0]
@@ -221,7 +222,8 @@ def test_a_node_whose_only_disk_is_dead_serves_from_dram(cluster):
     with NodeProcess(cluster.folder, **options) as alone:
         direct = cluster.enter_context(kvstore.connect(alone.address, SPEC, timeout_s=TIMEOUT_S))
         assert (put(direct, 3).ok, direct.usage().ssd_disks_off) == (True, 1)
-        with pytest.raises(kvstore.DiskUnavailable):  # Nothing can record it.
+        # With no master and no working disk, the removal cannot be recorded anywhere.
+        with pytest.raises(kvstore.DiskUnavailable):
             direct.remove(keys_of(direct, 1))
     options |= {"master": cluster.address, "token_file": cluster.token_file}
     with NodeProcess(cluster.folder, listen=node.addresses, **options) as member:

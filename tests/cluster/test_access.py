@@ -1,4 +1,4 @@
-"""Who may call a node or a master, and what of their secrets crosses the wire."""
+"""Tests authentication at nodes and masters, and that secrets are not sent over the wire."""
 
 import asyncio
 import io
@@ -51,7 +51,10 @@ def start_master(stack, folder, *flags):
 
 
 def code_of(channel, method, authorization=None):
-    """Every kind of call can be made as a stream, and every request may be empty."""
+    """Calls a gRPC method and returns its status code.
+
+    An empty request on a bidirectional stream works for every kind of method.
+    """
     metadata = [("authorization", authorization)] if authorization else []
     call = channel.stream_stream(method)(iter([b""]), metadata=metadata, timeout=10)
     try:
@@ -111,7 +114,7 @@ def test_the_conductor_sends_the_token_but_never_unencrypted_to_another_host(sta
 
 
 def certificate(folder, name):
-    """It signs itself. Returns the files of the key and of the certificate."""
+    """Creates a self-signed certificate. Returns the paths of the key and the certificate."""
     key, pem = folder / f"{name}.key", folder / f"{name}.pem"
     words = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name}"
     names = ["-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", pem]
@@ -236,7 +239,7 @@ def test_a_token_is_rotated_under_a_running_cluster(stack, tmp_path):
         write_private(tmp_path / "next", text).replace(path)
     also.unlink()
     until(lambda: not accepted("old"))
-    master.kill()  # So the node and the client need new connections.
+    master.kill()  # Restarting the master forces the node and the client to reconnect.
     master.start()
     node.restart()
     until(lambda: store.put(["b"], [b"b"]).ok, 30)
@@ -264,7 +267,7 @@ def test_the_watcher_ends_with_the_last_token_and_keeps_quiet_after_a_close(tmp_
 
 
 def tapped(stack, target):
-    """An address that forwards to the target, and the bytes that clients have sent through it."""
+    """Starts a proxy to `target`. Returns its address and a buffer that records the traffic."""
     listener, seen = stack.enter_context(socket.create_server(("127.0.0.1", 0))), bytearray()
 
     def forward(source, to):
@@ -302,7 +305,8 @@ def test_a_salt_stays_with_the_client(stack, tmp_path, caplog):
     assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
     with grpc.insecure_channel(master.addresses[1], NO_PROXY) as channel:
         ask = channel.unary_unary("/kvstore.v1.Master/ListNamespaces")
-        until(lambda: SALTED.namespace_id in ask(b"", timeout=10))  # The node reports it later.
+        # The node reports the namespace to the master asynchronously.
+        until(lambda: SALTED.namespace_id in ask(b"", timeout=10))
         answer = ask(b"", timeout=10)
     listed = {each.id: each.spec for each in pb.ListNamespacesReply.FromString(answer).namespaces}
     assert listed[SALTED.namespace_id]["salt"] == "(secret)"

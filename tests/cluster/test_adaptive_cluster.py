@@ -1,4 +1,4 @@
-"""The policy adaptive in a cluster: the leading master names the victims, and the nodes evict."""
+"""Tests the adaptive eviction policy in a cluster, where the leading master picks the victims."""
 
 import itertools
 import time
@@ -12,9 +12,10 @@ from test_standby import Replicated
 
 import kvstore
 
-NODES = 4  # of 2 MiB, which together hold 480 blocks of two shards beside their reserves
+# Four nodes of 2 MiB hold 480 two-shard blocks in total, excluding their free-space reserves.
+NODES = 4
 AGENTS, PROMPT_BLOCKS = 16, 50
-FRESH = 10**9  # ids that no agent has
+FRESH = 10**9  # No agent uses block ids this large.
 
 
 @pytest.fixture
@@ -32,7 +33,9 @@ def start(pool, policies=("adaptive",) * NODES):
 
 
 def run_agents(serve, turns=12):
-    """They need twice the cluster's room. Returns the hit ratio of the later half."""
+    """Replays agents that need twice the cluster's capacity. Returns the second half's hit
+    ratio.
+    """
     trace = agents(AGENTS, PROMPT_BLOCKS, turns)
     hits = [serve(request.hash_ids) for request in trace][len(trace) // 2 :]
     return sum(hits) / sum(len(request.hash_ids) for request in trace[len(trace) // 2 :])
@@ -84,7 +87,7 @@ def test_a_handover_stays_until_it_is_read(pool):
     for store in prefill.stores:
         store.begin_handovers()
     run_agents(decode.serve, 6)
-    for number in range(6):  # The policy has learned that new prompts are the first to go.
+    for number in range(6):  # By now the policy has learned to evict new prompts first.
         prefill.serve(prompt(number))
         decode.serve(prompt(100 + number, 60))
         assert decode.serve(prompt(number)) == len(prompt(number))
@@ -166,7 +169,8 @@ def test_chains_that_are_of_no_use_alone_are_left_to_lru(pool):
     start(pool)
     ranks = engine(pool)
     for store in ranks.stores:
-        store._native.evict_by_lru()  # as vLLM's tier does for several groups
+        # The vLLM offloading tier makes this call for models with several KV groups.
+        store._native.evict_by_lru()
     assert run_agents(ranks.serve, 6) < 0.1
 
 
@@ -194,7 +198,8 @@ def test_the_leader_learns_from_the_matches_of_a_standby(tmp_path, set_timing):
         stores = [kvstore.connect(standby.address, spec, **options) for spec in Ranks.SPECS]
         ranks = Ranks([cluster.enter_context(store) for store in stores])
 
-        def serve(ids):  # A standby passes its matches on twice a second.
+        # Requests are paced because a standby forwards its matches only twice a second.
+        def serve(ids):
             time.sleep(0.25)
             return ranks.serve(ids)
 

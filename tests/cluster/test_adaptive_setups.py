@@ -1,4 +1,6 @@
-"""The policy adaptive gains in the set-ups that people deploy, and quotas waste no memory."""
+"""Tests that the adaptive policy beats LRU in common deployments and that quotas waste no
+memory.
+"""
 
 import json
 import random
@@ -16,7 +18,8 @@ import kvstore
 from kvstore import GroupSpec, KVGroup, Span
 from kvstore.cli.main import app
 
-AGENTS, PROMPT_BLOCKS = 32, 60  # They need twice as much as 4 MiB hold; LRU would hit nothing.
+# The agents' working set is twice a 4 MiB pool, so LRU would get no hits.
+AGENTS, PROMPT_BLOCKS = 32, 60
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +35,7 @@ def connect(pool, spec=SPEC):
 
 
 def later_hit_ratio(serve_ids, count=AGENTS, turns=10):
-    """Requests come about as often as a node reports."""
+    """Returns the hit ratio of the trace's second half, at about one request per node report."""
     trace, hits = agents(count, PROMPT_BLOCKS, turns), []
     for request in trace:
         hits.append(serve_ids(request.hash_ids) / len(request.hash_ids))
@@ -78,7 +81,8 @@ def test_for_a_tenant_at_its_quota_beside_an_idle_one(pool):
 
 @pytest.mark.parametrize("with_master", [False, True])
 def test_for_a_model_with_a_window(pool, with_master):
-    shape = {"layers": 1, "kv_heads": 1, "head_dim": 64, "dtype": "float16"}  # 4 KiB a block
+    # This shape gives 4 KiB blocks.
+    shape = {"layers": 1, "kv_heads": 1, "head_dim": 64, "dtype": "float16"}
     spec = GroupSpec(
         "m", groups=[KVGroup("full", **shape), KVGroup("window", window_tokens=64, **shape)]
     )
@@ -98,7 +102,8 @@ def test_for_a_model_with_a_window(pool, with_master):
         cache.load(keys, match.spans(16 * hits, [range(128), range(128, 256)]), tag="load")
         cache.fence()
         hits = 0 if cache.drain().failed_loads else hits
-        time.sleep(0.03 * (hits == 0))  # the prefill, during which the master names victims
+        # The sleep simulates a prefill, during which the master picks eviction victims.
+        time.sleep(0.03 * (hits == 0))
         window = max(hits, end - 5)
         spans = [Span(0, hits, range(hits, end)), Span(1, window, range(128 + window, 128 + end))]
         cache.save(keys, spans, tag="save")
@@ -115,7 +120,7 @@ def test_for_an_adapter_that_looks_up_in_batches_and_only_to_the_first_miss(pool
         pool.node("", 2)
     store, batch = connect(pool), 16
 
-    def serve_ids(ids):  # as SGLang's backend does
+    def serve_ids(ids):  # This function imitates the batched lookups of the SGLang backend.
         keys, hits = keys_of(ids), 0
         for first in range(0, len(keys), batch):
             store._name_prompt(keys[: first + batch], first)

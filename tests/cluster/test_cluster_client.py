@@ -1,4 +1,4 @@
-"""A store over a cluster: what one node does, many do; whoever dies, their master included."""
+"""Tests that a cluster store behaves like a single node, even when nodes or the master die."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kvstore import _core
 from kvstore.types import Status
 
 SPEC = kvstore.BlockSpec("any", block_bytes=4096)
-WAIT_S = 10.0  # of calls on a busy machine
+WAIT_S = 10.0  # The timeout of each call is generous, to allow for a busy machine.
 
 
 class Running:
-    """A master, three nodes, and stores over them."""
+    """A running cluster of one master and three nodes, with its clients."""
 
     def __init__(self, folder: Path) -> None:
         self._stack = ExitStack()
@@ -33,7 +33,8 @@ class Running:
         return NodeProcess(self._folder, master=self.master.address, dram=16 * MIB)
 
     def store(self, **options: Any) -> kvstore.Store:
-        options.setdefault("match_timeout_s", 1.0)  # a stall of the machine is no miss
+        # A long match timeout keeps a brief machine stall from counting as a miss.
+        options.setdefault("match_timeout_s", 1.0)
         store = kvstore.connect(self.master.address, SPEC, timeout_s=WAIT_S, **options)
         return self._stack.enter_context(store)
 
@@ -70,7 +71,7 @@ def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.fixture
 def shared(lasting: Running) -> Running:
-    """An empty cluster, for a test that stops none of its processes."""
+    """Returns an empty cluster, for a test that stops none of its processes."""
     lasting.store().clear()
     until(lambda: _core.nodes_at(lasting.master.address, b"", 10**10)[1]["keys"] == 0)
     return lasting
@@ -109,15 +110,14 @@ def test_a_put_goes_where_it_is_told_to(shared: Running) -> None:
         assert store.put(keys, np.zeros((10, 4096), np.uint8), node=node.address).ok
         assert store.match_prefix(keys).by_node == {node.address: 10}
     store.remove(keys)
-    assert store.put(
-        keys, np.zeros((10, 4096), np.uint8), node="127.0.0.1:1"
-    ).ok  # not there: another
+    # The requested node does not exist, so the put falls back to another node.
+    assert store.put(keys, np.zeros((10, 4096), np.uint8), node="127.0.0.1:1").ok
 
 
 def test_a_chain_goes_on_from_node_to_node(shared: Running) -> None:
     store = shared.store()
     keys, blocks = chain(store, 1, 64), bytes_of(1, 64)
-    for end in range(4, 65, 4):  # as a conversation grows
+    for end in range(4, 65, 4):  # The chain grows a few blocks at a time, like a conversation.
         held = store.match_prefix(keys[:end]).blocks
         assert held == end - 4
         assert store.put(keys[:end], blocks[held:end], skip_blocks=held).parent_held
@@ -172,7 +172,7 @@ def test_in_parts_by_name_and_the_rest(shared: Running) -> None:
 
 
 def test_what_was_removed_is_put_again(shared: Running) -> None:
-    """The index may still know of it: a put asks who holds it."""
+    """The master's index may still list a removed block, so a put must check with the node."""
     store = shared.store()
     back = np.zeros((8, 4096), np.uint8)
     for number in range(30):
@@ -226,7 +226,7 @@ def test_blocks_on_the_disk_of_a_dead_node_are_not_called_removed(
     def is_removed() -> bool:
         try:
             store.remove(keys)
-        except kvstore.NodeUnavailable:  # it has not joined again yet
+        except kvstore.NodeUnavailable:  # The node has not rejoined yet.
             return False
         return store.exists(keys).sum() == 0
 
@@ -241,13 +241,14 @@ def test_the_dead_and_the_stopped_hold_up_nobody(cluster: Running) -> None:
     store.clear()
     assert store.put(keys, bytes_of(1, 8)).ok
     assert store.remove(keys) == 8
-    assert cluster.nodes[1].stop() == 0  # it says that it leaves
+    assert cluster.nodes[1].stop() == 0  # A clean stop notifies the master.
 
     def known() -> list[str]:
         nodes, _ = _core.nodes_at(cluster.master.address, b"", 10**10)
         return [node["address"] for node in nodes]
 
-    until(lambda: cluster.nodes[1].address not in known(), 2)  # long before it would be suspect
+    # The master drops the node long before it would notice missing reports.
+    until(lambda: cluster.nodes[1].address not in known(), 2)
     _, sums = _core.nodes_at(cluster.master.address, b"", 10**10)
     before = sums["requested"], sums["hits"]
     store.match_prefix(chain(store, 2, 8))
@@ -324,8 +325,10 @@ def test_without_their_master_puts_and_gets_go_on(cluster: Running) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("who", ["master", "node"])
 def test_a_minute_of_frost_loses_nothing(request, set_timing, who: str) -> None:
-    """No call outlasts its timeout meanwhile; afterwards every block is there, and is found."""
-    set_timing(put_report=0.05, master_turn=0.05)  # the defaults
+    """No call exceeds its timeout while a process is frozen, and all blocks are found
+    afterwards.
+    """
+    set_timing(put_report=0.05, master_turn=0.05)  # These are the production defaults.
     cluster = request.getfixturevalue("cluster")
     store, frozen = cluster.store(), cluster.master if who == "master" else cluster.nodes[0]
     told = []
@@ -347,13 +350,13 @@ def test_a_minute_of_frost_loses_nothing(request, set_timing, who: str) -> None:
     with frozen.paused():
         while time.monotonic() - began < 60:
             put_next()
-            assert whole(store, len(told) - 1)  # it went to who answers
+            assert whole(store, len(told) - 1)  # The put went to a responsive node.
             found = whole(store, len(told) % 100)
             assert found or who == "node"
             time.sleep(0.05)
     until(lambda: store.usage().pool_bytes == 3 * 16 * MIB)
     for reader in (store, cluster.store()):
-        # A master that was away hears from its nodes anew: its index takes a moment.
+        # After the master resumes, the nodes resync with it, so its index lags briefly.
         until(lambda reader=reader: all(reader.match_prefix(keys).blocks == 4 for keys in told))
         assert all(whole(reader, number) for number in range(len(told)))
 
@@ -363,7 +366,8 @@ def test_a_new_master_may_number_its_nodes_anew(cluster: Running) -> None:
     chains = [chain(store, number, 4) for number in range(20)]
     for number, keys in enumerate(chains):
         assert store.put(keys, bytes_of(number, 4)).ok
-    with cluster.nodes[0].paused():  # it was the first; now it is the last
+    # Pausing the node that joined first makes it join the new master last.
+    with cluster.nodes[0].paused():
         cluster.master.kill()
         cluster.master.start()
         cluster.wait_for_nodes(2)

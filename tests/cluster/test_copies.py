@@ -1,4 +1,4 @@
-"""Copies between real nodes: repair, drain, hot prefixes and `replicate`."""
+"""Tests copies between real nodes: repair, drain, hot prefixes and `replicate`."""
 
 import json
 import socket
@@ -42,7 +42,7 @@ def test_replicas_come_back_after_each_kill(pool):
     store = pool.store(replicas=2)
     for chain in range(8):
         assert put(store, chain).replicas == 2
-    store.close()  # The nodes have kept the wanted count.
+    store.close()  # Repair needs no client, because the nodes store the replication factor.
     while len(nodes) > 1:
         nodes.pop().kill()
         wanted = min(2, len(nodes)) * 8 * CHAIN_BLOCKS
@@ -66,7 +66,8 @@ def test_a_put_of_held_blocks_makes_up_their_replicas_and_raises_the_wanted_coun
     nodes = [pool.node(host) for host in "abc"]
     put(pool.store(), 1, node=nodes[0].address)
     store = pool.store(replicas=2)
-    result = store.put(keys_of(store, 1), bytes_of(2))  # The first writer's bytes stand.
+    # A put of existing keys does not overwrite the first writer's bytes.
+    result = store.put(keys_of(store, 1), bytes_of(2))
     assert (result.count(kvstore.Status.EXISTS), result.replicas) == (CHAIN_BLOCKS, 1)
     until(lambda: sum(map(pool.blocks_at, nodes)) == 2 * CHAIN_BLOCKS)
     nodes[0].kill()
@@ -168,7 +169,8 @@ def test_a_drained_node_keeps_what_its_destination_does_not_hold(pool, tmp_path,
         for number in range(2 * MIB // BLOCK_BYTES - 1):
             assert direct.put([str(number)], [bytes(BLOCK_BYTES)]).ok
             direct.pin([str(number)])
-        pool.callback(direct.writing(["the last slot"]).abort)  # It would take one after another.
+        # Reserve the last free slot, or the node would accept each copy by evicting the last.
+        pool.callback(direct.writing(["the last slot"]).abort)
     put(store, 1, node=own.address)
     assert command("drain", own.address).returncode == 0
     if fate == "dies":
@@ -238,7 +240,8 @@ def test_a_hot_prefix_gets_a_replica_near_its_reader_within_the_share(pool):
     for _ in range(20):
         assert all(read(store, chain) for chain in range(4))
     assert pool.blocks_at(own) == 2 * CHAIN_BLOCKS
-    for chain in range(10, 30):  # Ordinary eviction takes the replicas, and frees their share.
+    # These puts evict the hot replicas, which frees the memory budget for new ones.
+    for chain in range(10, 30):
         put(store, chain, node=own.address)
     until(lambda: read(store, 3) and pool.copied("hot") == 3 * MIB, 30)
 
@@ -259,7 +262,7 @@ def test_replicate_copies_to_a_node_or_to_the_wanted_count(pool):
     put(store, 1, node=nodes[0].address)
     assert store.replicate(keys_of(store, 1, 20), node=nodes[1].address) == CHAIN_BLOCKS
     assert read(pool.store(nodes[1].address), 1) == CHAIN_BLOCKS
-    assert pool.store(nodes[0].address).usage().hits == 0  # A copy is no hit.
+    assert pool.store(nodes[0].address).usage().hits == 0  # A replica copy does not count as a hit.
     assert pool.store(replicas=3).replicate(keys_of(store, 1)) == CHAIN_BLOCKS
     assert pool.blocks_at(nodes[2]) == CHAIN_BLOCKS
     until(lambda: pool.copied("request") == 2 * MIB)
@@ -309,7 +312,8 @@ def test_a_copy_under_way_does_not_bring_back_what_has_gone(pool, end):
     put(store, 1, 32, node=source.address)
     store.replicate(keys_of(store, 1, 32), node=destination.address, timeout=0)
     until(lambda: pool.blocks_at(destination) > 0)
-    there = pool.store(destination.address)  # The source hears of it last.
+    # Connect to the destination directly, so that the source node misses the removal.
+    there = pool.store(destination.address)
     there.remove(keys_of(there, 1, 32)) if end == "remove" else there.clear()
     time.sleep(1)
     assert pool.blocks_at(destination) == 0

@@ -1,8 +1,8 @@
-"""A cluster with everything switched on keeps its promises through an operator's day.
+"""An operations drill that checks the guarantees of a cluster with every feature enabled.
 
-Three masters on etcd and four nodes (sites.py) serve checked traffic (checked_clients.py) into full
-tiers. Each link of a node goes down, all daemons restart in turn, and a node is drained and
-stopped. Every step runs whatever the earlier ones have found, and the end names all broken lines.
+Three masters on etcd and four full nodes (sites.py) serve verified traffic (checked_clients.py).
+Each link of a node goes down, all daemons restart in turn, and a node is drained and stopped. Every
+step runs even if an earlier one failed, and all failed checks are listed at the end.
 """
 
 import json
@@ -25,9 +25,11 @@ import kvstore
 from kvstore.master.cluster import REPAIR_S, SUSPECT_S
 
 KEPT_MIN, COPIED_MAX = 0.999, 1.2
-WATCHED_MIN = 1000  # Fewer blocks could not show a share of .999.
-FULL = 0.5  # An SSD frees room ahead, and removals and restarts leave holes.
-NOTICED_S = max(SUSPECT_S, REPAIR_S) + 4  # A silent node's repair has begun by then.
+WATCHED_MIN = 1000  # Measuring a survival rate of 99.9% takes at least this many blocks.
+# This occupancy counts as full, since SSDs evict early and removals and restarts leave holes.
+FULL = 0.5
+# Repair starts within this many seconds after a node stops responding.
+NOTICED_S = max(SUSPECT_S, REPAIR_S) + 4
 STILL_S, DRAIN_S, REPAIR_MAX_S = 3, 45, 30
 TENANT, QUOTA = "alice", ("--dram", "40MiB", "--ssd", "100MiB")
 OF_TENANT = kvstore.BlockSpec("drill", block_bytes=BLOCK_BYTES, tenant=TENANT)
@@ -59,7 +61,7 @@ class Drill(ExitStack):
         self._began = time.monotonic()
 
     def say(self, text, holds=True):
-        """Records a figure, and whether it is as promised."""
+        """Records a measurement, and whether it meets its target."""
         self.lines.append((f"{time.monotonic() - self._began:3.0f} s  {text}", bool(holds)))
         print(time.strftime("%T"), text, flush=True)
 
@@ -141,7 +143,7 @@ class Drill(ExitStack):
         self.say(f"no fault: {mib(copied)} copied in 5 s", not copied)
 
     def lose_link(self, network):
-        """The node reports to its masters over network 0."""
+        """Disconnects a node from one network. Network 0 carries its reports to the masters."""
         site, node, suspect = self.site, self.site.nodes[1], False
         before = site.copied()
         with node.unplugged(network):

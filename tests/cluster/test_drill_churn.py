@@ -1,7 +1,7 @@
-"""Under an autoscaler, and beside a dead disk, a full cluster's removals go on and stay in force.
+"""Tests that removals succeed and persist in a full cluster with node churn and a dead disk.
 
-A node is replaced every minute, in turn by a drain, a crash and the loss of its host. Each new node
-has a new address, and nobody runs `kvstore forget`.
+Every minute a node is drained, crashes or loses its host, and is replaced as by an autoscaler. Each
+new node has a new address, and nobody runs `kvstore forget`.
 """
 
 import itertools
@@ -20,7 +20,7 @@ from sites import NETWORKS, NODES, Node, Site
 from test_drill import REMOVED, Drill
 
 MINUTES, SILENCE_S = 20, 30
-CALL_S = 6  # A call that has begun in the silence fails by then.
+CALL_S = 6  # A call that starts while a node is unresponsive fails within this many seconds.
 LEVEL = 1.25
 
 
@@ -35,7 +35,7 @@ def test_removals_go_on_while_a_node_is_replaced_every_minute(tmp_path, capsys):
 
 
 class Sweeps(Workload):
-    """Removes many keys, so that what the lost nodes are owed reaches its bounds."""
+    """Removes many keys, so that the backlog of removals for lost nodes reaches its size limit."""
 
     period_s = 1
 
@@ -54,7 +54,8 @@ class Churn(Drill):
         self.excused, sizes = self.failures(), []
         for minute in range(MINUTES):
             end = time.monotonic() + 60
-            if minute == 1:  # This node stays to the end. Its log ends here too.
+            # Fail all file writes of node 0, including its log; this node is never replaced.
+            if minute == 1:
                 resource.prlimit(self.site.nodes[0].pid, resource.RLIMIT_FSIZE, (0, 0))
             way = (self.scale_in, self.crash, self.vanish)[minute % 3]
             self.attempt(self.replace, way, NODES + minute)

@@ -1,4 +1,4 @@
-"""A master's state in an etcd that wants a password, and in one that is restored."""
+"""Tests a master against a password-protected etcd, and against an etcd restored from a backup."""
 
 import shutil
 from base64 import b64encode
@@ -21,7 +21,7 @@ def encoded(text):
 
 
 def ask(master, **request):
-    """It asks again while the master has not reached etcd."""
+    """Sends a request to the master, retrying until the master has connected to etcd."""
     answers = []
 
     def answered():
@@ -71,7 +71,8 @@ def test_a_master_logs_in_to_etcd_and_again_when_its_token_has_expired(stack, tm
     root.session.trust_env = False
     login = etcd.post("auth/authenticate", name="root", password="secret of root")
     root.session.headers["Authorization"] = login["token"]
-    same = {"name": "kvstore", "password": "secret of kvstore"}  # A change ends the user's tokens.
+    # Setting the password, even to the same value, invalidates the user's etcd tokens.
+    same = {"name": "kvstore", "password": "secret of kvstore"}
     root.post(root.get_url("auth/user/changepw"), json=same)
     assert set_quota(master, "alice", 2) == 2
     assert "secret" not in master.log()

@@ -1,4 +1,4 @@
-"""The verdict names each trouble of a real cluster and its daemon, and clears afterwards."""
+"""Tests that the health report names each problem and the affected daemon, and later clears."""
 
 import base64
 import itertools
@@ -34,7 +34,7 @@ def problems(at):
 
 
 def expect(at, *named, traffic=lambda: None):
-    """Waits until the verdict has these problems, or without any until it is healthy."""
+    """Waits until the health report lists the `named` problems, or is healthy if none are given."""
     began = time.monotonic()
     while not ((found := problems(at)) >= set(named) and (named or not found)):
         assert time.monotonic() - began < (30 if named else 120), found
@@ -61,7 +61,10 @@ def test_problems_are_ranked_and_a_long_list_is_cut():
 
 @pytest.fixture
 def verdict(monkeypatch):
-    """Gives a master's verdict at a time. Each letter is a node, and silent ones reported at 0."""
+    """Provides a function that computes a mock master's health report at a given time.
+
+    Each letter in `up` and `silent` is one node. Silent nodes last reported at time 0.
+    """
     clock, master = mock.Mock(), mock.Mock()
     state = mock.Mock(behind=False, trouble="", other_masters=())
     monkeypatch.setattr(health, "time", clock)
@@ -222,7 +225,7 @@ def test_masters_and_etcd(tmp_path):
             expect(cluster.address, ("master_behind", first.address))
             assert node.stop() == 0
         expect(cluster.address)
-        first.process.terminate()  # A master that is stopped on purpose is not missed.
+        first.process.terminate()  # A master that stops cleanly is not reported as missing.
         until(lambda: len(health_at(second.address, b"").masters) == 1)
         expect(second.address)
 
@@ -240,7 +243,7 @@ def test_a_full_file_system_and_a_disk_that_is_off(tmp_path):
         expect(at, ("disk_full", node.address))
         filler.unlink()
         expect(at)
-        # With this limit on its files' size, every write of the node fails.
+        # A file size limit of 0 makes every disk write of the node fail.
         before = resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
         expect(at, ("disk_off", node.address), traffic=new_chains(pool.store(), 16))
         assert problems(node.address) == {("disk_off", node.address)}

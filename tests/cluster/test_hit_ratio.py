@@ -1,4 +1,4 @@
-"""The hit ratio is the clients': what was found and not read is a miss, and all tools agree."""
+"""Tests that a block that matches but cannot be read counts as a miss, and that all tools agree."""
 
 import json
 import re
@@ -36,7 +36,7 @@ def store(request, tmp_path):
 
 
 def counts(store):
-    """In blocks: found, missed, and unread by cause."""
+    """Returns the numbers of hit blocks, missed blocks, and unread blocks by cause."""
     demand = store.demand()
     unread = {cause: tokens // 16 for cause, tokens in demand.unread_tokens.items() if tokens}
     return sum(demand.hit_tokens.values()) // 16, sum(demand.missed_tokens.values()) // 16, unread
@@ -68,7 +68,7 @@ def test_a_get_counts_once_and_only_for_what_was_matched(store):
     keys = keys_of(store, 1)
     put(store, 1), put(store, 2), put(store, 3)
     assert store.match_async(keys).wait().blocks == 16
-    assert store.match_prefix(keys_of(store, 2)).blocks == 16  # Nobody reads these.
+    assert store.match_prefix(keys_of(store, 2)).blocks == 16  # Chain 2 is matched but never read.
     for chain in (1, 2, 3):
         remove(store, keys_of(store, chain)[8:])
     assert store.get_async(keys, OUT).wait().blocks == store.get(keys, OUT).blocks == 8
@@ -176,7 +176,7 @@ def test_mooncakes_calls_count_each_object_once(tmp_path):
         assert counts(store) == (2, 3, {})
         assert api.get_batch(["a", "c", "b"]) == [b"12345678", b"", b"12345678"]
         assert (api.get("a"), api.get("c")) == (b"12345678", b"")
-        api.close()  # It sends what has not gone yet.
+        api.close()  # Closing flushes the client counters.
         until(lambda: counts(look) == (5, 5, {}))
 
 
@@ -202,7 +202,7 @@ def test_all_tools_show_one_hit_ratio_of_all_masters_and_its_period(tmp_path):
             assert re.search(r"hit ratio: 62\.5% in the last [\d.]+ s, 320 of 512 tokens", shown)
             assert command == "plan" or ("vanished" in shown and "100.0%" not in shown)
             shown = run(command, "--connect", address, "--json")
-            fields = json.loads(shown[shown.index("{") :])  # A warning may come first.
+            fields = json.loads(shown[shown.index("{") :])  # A warning may precede the JSON.
             assert fields["hit_ratio"] == 0.625
             assert 0 < fields["hit_ratio_period_s"] < 120
         for command in ("tenants", "namespaces"):

@@ -1,4 +1,4 @@
-"""What an engine knows of the blocks on its own host, beside real nodes. It needs no vLLM."""
+"""Tests `HostBlocks`, an engine's view of the blocks on its host, with real nodes but no vLLM."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from kvstore.integrations.host_blocks import ABSENT, DRAM, SSD, Block, HostBlock
 
 
 class Listener:
-    """It keeps what it is told, and fails if it is told of a block twice."""
+    """Records the blocks that `HostBlocks` reports, and fails if one is reported twice."""
 
     def __init__(self, store, **options):
         self.store, self.blocks, self.tiers = store, HostBlocks(store, **options), {}
@@ -120,7 +120,8 @@ def test_a_block_needs_all_its_shards_and_memory_is_bounded():
         assert (listener.chains(), len(listener.blocks)) == (set(range(4, 12)), 8 * CHAIN_BLOCKS)
         second.remove(keys_of(second, 5))
         assert 5 not in listener.chains()
-        listener.blocks.forget_all()  # What comes again before that is told is no change.
+        # A block that is added again before its removal is reported must produce no event.
+        listener.blocks.forget_all()
         listener.add(6, first, second)
         assert listener.chains() == {6}
         listener.blocks.forget_all()

@@ -1,4 +1,4 @@
-"""A master and nodes in processes of their own: its index is what the nodes hold, whoever dies."""
+"""Tests that the master's index matches the nodes' contents, whichever process dies."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KIB = 1 << 10
 
 
 class Master(MasterProcess):
-    """With its gRPC face."""
+    """A master process with methods that call its gRPC API."""
 
     def ask(self, call: Callable[[Any], Any]) -> Any:
         with grpc.insecure_channel(self.addresses[1]) as channel:
@@ -40,7 +40,7 @@ class Master(MasterProcess):
         return list(self.ask(lambda stub: stub.ListNodes(pb.ListNodesRequest(), timeout=5)).nodes)
 
     def holders(self, keys: bytes) -> list[set[str]]:
-        """Of each key, the addresses of its nodes."""
+        """Returns, for each key, the addresses of the nodes that hold it."""
         where = {node.number: node.address for node in self.nodes()}
         located = self.ask(lambda stub: stub.Locate(pb.LocateRequest(keys=keys), timeout=5))
         return [{where[number] for number in each.nodes} for each in located.keys]
@@ -73,7 +73,7 @@ def joined(folder: Path, master: Master, **options: Any) -> NodeProcess:
 def test_the_index_is_what_the_nodes_hold_whoever_dies(
     tmp_path: Path, master: Master, seconds: int
 ) -> None:
-    """Under puts, evictions, removals, clears, kills, freezes and births."""
+    """The workload mixes puts, evictions, removals and clears with kills, pauses and restarts."""
     random = np.random.default_rng(5)
     names = [f"block {number}" for number in range(400)]
     named = kvstore.arguments.resolve_keys(ANY, names)[0].tobytes()
@@ -92,21 +92,23 @@ def test_the_index_is_what_the_nodes_hold_whoever_dies(
     for number in itertools.takewhile(lambda _: time.monotonic() < end, itertools.count()):
         for store in stores:
             chosen = [names[i] for i in random.choice(len(names), 100, replace=False)]
-            blocks = [bytes(60 * KIB)] * len(chosen)  # 8 MiB hold some 130 of them
+            blocks = [bytes(60 * KIB)] * len(chosen)  # An 8 MiB pool holds about 130 such blocks.
             assert store.put(chosen, blocks, chain=False, timeout=10).ok
             store.remove(chosen[:10])
         disturbance = number % 9
         if disturbance == 2:
-            stores[1].clear()  # and so at the other node, soon: what is being put there is stale
+            # Wait for the clear to reach the other node, where it would make a put stale.
+            stores[1].clear()
             until(lambda: len({store.usage().version for store in stores}) == 1)
         elif disturbance == 4:
             master.kill()
             master.start()
         elif disturbance == 6:
-            with nodes[0].paused():  # longer than it takes to be suspect: it keeps its blocks
+            # The node is paused until the master marks it suspect, but keeps its blocks.
+            with nodes[0].paused():
                 until(lambda: any(each.suspect for each in master.nodes()))
         elif disturbance == 8:
-            nodes[1].restart()  # reborn with nothing, at its old address
+            nodes[1].restart()  # The node returns empty, at the same address.
             until(lambda: stores[1].match_prefix(names[:1]).by_node != {})
         until(lambda: [each.suspect for each in master.nodes()] == [False, False])
         until(agree)
@@ -119,7 +121,7 @@ def test_the_index_is_what_the_nodes_hold_whoever_dies(
 
 @pytest.mark.long
 def test_a_master_knows_a_million_blocks_again_in_seconds(tmp_path: Path, master: Master) -> None:
-    """Its figures, with `-s`, stand in docs/benchmarks.md."""
+    """Run with `-s` to print the measurements that docs/benchmarks.md quotes."""
     spec, blocks, batch = kvstore.BlockSpec("any", block_bytes=64), 1_000_000, 50_000
     node = joined(tmp_path, master, dram=512 << 20)
 
@@ -181,7 +183,7 @@ def test_who_follows_the_events_knows_what_every_node_holds(tmp_path: Path, mast
     whole = threading.Event()
 
     def follow(stub: Any) -> None:
-        with suppress(grpc.RpcError):  # the master ends
+        with suppress(grpc.RpcError):  # The stream fails when the master stops.
             for change in stub.Events(pb.EventsRequest()):
                 keys = [(change.node, key) for key in keys_in(change.keys)]
                 held = set(compress(keys, change.held))
@@ -218,7 +220,8 @@ def test_who_follows_the_events_knows_what_every_node_holds(tmp_path: Path, mast
         until(agrees)
         assert len(copy) == 100
     first.stop()
-    until(lambda: len(copy) == 100 and len({node for node, _ in copy}) == 1)  # It has drained.
+    # The stopped node has drained its blocks to the other node.
+    until(lambda: len(copy) == 100 and len({node for node, _ in copy}) == 1)
     second.stop()
     master.kill()
     thread.join(10)
@@ -231,7 +234,8 @@ def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
 ) -> None:
     nodes = [joined(tmp_path, master), joined(tmp_path, master)]
     stores = [kvstore.connect(node.address, ANY, timeout_s=10) for node in nodes]
-    with kvstore.connect(master.address, ANY, timeout_s=10):  # so that the master hears its spec
+    # Connecting registers the namespace's spec with the master.
+    with kvstore.connect(master.address, ANY, timeout_s=10):
         pass
 
     def known() -> list[Any]:
@@ -242,7 +246,7 @@ def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
         request = pb.ClearNamespaceRequest(id=ANY.namespace_id)
         return master.ask(lambda stub: stub.ClearNamespace(request, timeout=3))
 
-    def settled() -> bool:  # a master that has just started clears nothing
+    def settled() -> bool:  # A master refuses to clear a namespace just after it starts.
         try:
             return bool(clear())
         except grpc.RpcError as error:
@@ -259,7 +263,8 @@ def test_a_namespace_is_cleared_at_every_node_also_one_that_was_away(
         assert store.put(["b"], [b"x"]).ok
     with nodes[1].paused():
         assert len(clear().behind) == 1
-        master.kill()  # who was away is told all the same, by what the others say
+        # The new master learns of the clear from the other node, and informs the paused one.
+        master.kill()
         master.start()
         until(lambda: len(master.nodes()) == 1)
         assert not stores[0].exists(["b"])[0]

@@ -1,4 +1,4 @@
-"""Figures for Prometheus, as it reads them."""
+"""Tests the metrics pages by parsing them with the Prometheus client library."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from kvstore.errors import CannotListen
 
 
 def figures(log: str) -> dict[str, float]:
-    """Of the page that a program says it serves; a name may stand for several nodes."""
+    """Scrapes the metrics URL found in `log`. Returns the last sample of each metric name."""
     page = re.search(r"page=(\S+)", log)
     assert page is not None
     with urllib.request.urlopen(page[1], timeout=10) as answer:

@@ -1,4 +1,6 @@
-"""Each cause of a miss happens, and is named and counted: in process, at a node, in a cluster."""
+"""Tests that each cause of a miss is identified and counted by embedded stores, nodes and
+clusters.
+"""
 
 import ctypes
 import json
@@ -25,7 +27,9 @@ CHAIN_TOKENS = CHAIN_BLOCKS * 16
 
 @pytest.fixture(params=["embedded", "node", "cluster"])
 def opened(request, tmp_path):
-    """It makes a store of 8 MiB, with further options of its node. LRU tells which block goes."""
+    """Provides a factory of 8 MiB stores. The default policy is LRU, so evictions are
+    predictable.
+    """
     with ExitStack() as stack:
 
         def make(**options):
@@ -45,7 +49,7 @@ def opened(request, tmp_path):
 
 
 def assert_missed(store, chain, cause, *, held=0, new=0):
-    """The chain is asked for with `new` more blocks than were put."""
+    """Asserts that a chain misses for `cause`. The lookup adds `new` blocks that were never put."""
     keys = keys_of(store, chain, CHAIN_BLOCKS + new)
     until(lambda: store.explain(keys).cause == cause and store.explain(keys).blocks == held)
     until(lambda: store.explain(keys).departed == CHAIN_BLOCKS - held)
@@ -80,12 +84,13 @@ def test_what_is_held_new_removed_cleared_or_evicted(opened):
     assert read(store, 1) == CHAIN_BLOCKS
     assert store.demand().hit_tokens == {"dram": CHAIN_TOKENS, "ssd": 0}
 
-    assert store.remove(keys_of(store, 1)[5:6]) == 1  # The blocks behind it miss for that too.
+    # The blocks that follow the removed one also count as missed because of the removal.
+    assert store.remove(keys_of(store, 1)[5:6]) == 1
     assert_missed(store, 1, "removed", held=5, new=3)
     put(store, 2)
     store.clear()
     assert_missed(store, 2, "cleared")
-    for chain in range(2, 20):  # A later departure replaces an earlier one.
+    for chain in range(2, 20):  # A key's newer eviction record replaces its older one.
         put(store, chain)
     assert_missed(store, 2, "evicted_dram", new=4)
     assert 0 <= store.explain(keys_of(store, 2)).ago_s < 120
@@ -105,7 +110,8 @@ def test_a_put_without_room_and_a_damaged_block(opened):
     assert store.settle()
     put(store, 0)
     assert store.pin(keys_of(store, 0)) == CHAIN_BLOCKS
-    writing = store.writing(keys_of(store, 1, 256), timeout=0)  # It takes all other room.
+    # This open write reserves all the remaining space.
+    writing = store.writing(keys_of(store, 1, 256), timeout=0)
     assert not store.put(keys_of(store, 9), bytes_of(9), timeout=0).ok
     writing.abort()
     assert_missed(store, 9, "refused_full")
@@ -113,7 +119,8 @@ def test_a_put_without_room_and_a_damaged_block(opened):
     with store.match_prefix(keys_of(store, 0)) as hit:
         array = np.frombuffer(hit.views()[3][0], np.uint8)
         address = array.ctypes.data
-        libc = ctypes.CDLL(None)  # A node's views are mapped for reading.
+        # Views are mapped read-only, so corrupting a block needs mprotect.
+        libc = ctypes.CDLL(None)
         assert libc.mprotect(ctypes.c_void_p(address & ~4095), BLOCK_BYTES, 3) == 0
         ctypes.memset(address, int(array[0]) ^ 1, 1)
         del array
@@ -201,7 +208,8 @@ def test_a_node_that_is_silent_and_then_gone(tmp_path):
         until(lambda: store.explain(keys_of(store, 1)).cause == "node_away")
         until(lambda: pool.states()[away.address]["suspect"])
         assert_missed(store, 1, "node_away", new=2)
-        until(lambda: store.explain(keys_of(store, 1)).ago_s is not None, 60)  # It is swept.
+        # Wait until the master has swept the node's blocks out of its index.
+        until(lambda: store.explain(keys_of(store, 1)).ago_s is not None, 60)
         assert_missed(store, 1, "node_away", new=2)
 
 
@@ -224,7 +232,8 @@ def test_tenants_have_their_own_counts_and_know_nothing_of_each_other(tmp_path):
         node = pool.node("", 8)
         pool.set_quotas("bob --dram 256KiB")
         alice, bob = pool.of("alice", ALICE), pool.of("bob", BOB)
-        put(bob, 2)  # Beyond his quota he must make room with his own blocks, and cannot.
+        # Bob is over his quota, so later puts may evict only his own blocks, which he pins.
+        put(bob, 2)
         assert bob.pin(keys_of(bob, 2)) == CHAIN_BLOCKS
         for chain in range(16):
             put(alice, chain)

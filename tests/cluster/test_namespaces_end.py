@@ -1,4 +1,4 @@
-"""A namespace without blocks and clients leaves the lists, and keeps its version."""
+"""Tests that a namespace with no blocks or clients is no longer listed, but keeps its version."""
 
 import re
 import time
@@ -33,7 +33,8 @@ def test_a_version_outlives_the_namespaces_end_and_the_master(tmp_path):
             put(job, 1)
         assert old.stop() == 0
         cluster.forget(old)
-        time.sleep(1.5)  # Its blocks may come back, so it has not ended by then.
+        # The namespace must stay listed, because the node may return with its blocks.
+        time.sleep(1.5)
         assert listed(cluster.address) == [("job", 1)]
         other = cluster.node("b")
         with cluster.store(model="job") as job:

@@ -1,4 +1,4 @@
-"""Another client's unpin, a copied disk and a second master undo nothing that has returned."""
+"""Tests that another client's unpin, a copied disk or a second master undoes no completed call."""
 
 import shutil
 import socket
@@ -60,9 +60,8 @@ def test_a_sessions_unpin_needs_only_its_nodes_and_leaves_a_later_replicas_kept_
     with cluster.masters[0].paused():
         assert store.unpin(keys) == CHAIN_BLOCKS
     assert [pinned_at(cluster, node) for node in (first, second)] == [0, CHAIN_BLOCKS]
-    assert (
-        store.unpin(keys) == CHAIN_BLOCKS
-    )  # The store has no pin left, so this ends the kept one.
+    # The store has no session pin left, so this unpin releases the persistent pin.
+    assert store.unpin(keys) == CHAIN_BLOCKS
     assert pinned_at(cluster, second) == 0
 
 
@@ -84,7 +83,7 @@ def test_the_unpin_of_a_pin_that_has_ended_with_its_node_leaves_the_kept_pin(
     put(owner, 1, CHAIN_BLOCKS + 1)
     assert owner.pin(keys, keep=True) == CHAIN_BLOCKS + 1
     until(lambda: read(other, 1) == CHAIN_BLOCKS)
-    assert other.unpin(keys) == 1  # It had not pinned the last block.
+    assert other.unpin(keys) == 1  # `other` had not pinned the last block.
     assert owner.usage().pinned_blocks == CHAIN_BLOCKS
 
 
@@ -118,7 +117,7 @@ def test_the_end_of_a_refused_soft_pin_at_an_older_node_sends_no_unpin(cluster, 
     )
     node = cluster.node("a", by_command=True, package=package_of(LATEST))
     objects = cluster.objects()
-    pin = kvstore.Store.pin  # In place of the soft pin, the object gets a hard one.
+    pin = kvstore.Store.pin  # Patch `pin` so that the object gets a hard pin instead of a soft one.
     monkeypatch.setattr(kvstore.Store, "pin", lambda store, keys: pin(store, keys, keep=True))
     monkeypatch.setattr("kvstore.integrations.mooncake.objects.SOFT_PIN_S", 0)
     assert objects.put("hard", b"x", ReplicateConfig(soft_pin_action=SoftPinAction.ENABLE)) == 0
@@ -129,7 +128,7 @@ def test_the_end_of_a_refused_soft_pin_at_an_older_node_sends_no_unpin(cluster, 
 
 
 def with_chains_on_ssd(cluster):
-    """A node whose SSD has the chains 1 and 2, and a client."""
+    """Returns a node with chains 1 and 2 on its SSD, and a client."""
     node, store = cluster.node("a", ssd=True), cluster.store()
     put(store, 1), put(store, 2)
     assert node.stop() == 0
@@ -200,7 +199,8 @@ def test_a_copy_of_a_running_nodes_disk_is_refused_after_a_removal(cluster, end)
     state = cluster.folder / "state.json"
     for chain in (1, 2) if end == "leave" else (1,):
         assert store.remove(keys_of(store, chain)) == CHAIN_BLOCKS
-    put(store, 3)  # It returns after a report, which has the journal's number.
+    # The put waits for a node report, which gives the master the journal's sequence number.
+    put(store, 3)
     if end == "leave":
         store.remove(keys_of(store, 3))
     before = state.read_text()

@@ -1,4 +1,4 @@
-"""What the tools say that the store adds, and what they keep out of an operator's way."""
+"""Tests how the operator tools report the store's benefit, and that they hide irrelevant detail."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""What an operator sees of a cluster is true, and the commands act on it."""
+"""Tests that the operator commands show a cluster's true state and change it as requested."""
 
 import json
 import re
@@ -66,7 +66,7 @@ def test_sessions_are_listed_and_logged_with_peer_and_tenant(tmp_path):
 def test_only_a_wrong_token_counts_as_a_refusal(tmp_path):
     file = write_private(tmp_path / "token", SECRET.decode())
     with NodeProcess(tmp_path, token_file=file, metrics="127.0.0.1:0") as node:
-        # The first two look for another host's node, whose socket has the same path.
+        # The first two cases imitate a client that expects another host's node at this path.
         for address, version in ((node.path, 2), (node.path, 3), (node.address, 3)):
             with raw.Line(address) as line:
                 hello = raw.hello_fields(version_max=version, wants_memory=address == node.path)
@@ -111,7 +111,8 @@ def test_a_put_to_a_node_that_does_not_exist_warns_once(tmp_path, caplog):
             log_notices()
             return caplog.text.count(f'node="{name}" is no node of this cluster')
 
-        until(lambda: warnings("typo:7400"))  # A master that has just started may not know it yet.
+        # Retry, because a newly started master cannot yet rule out that the node exists.
+        until(lambda: warnings("typo:7400"))
         assert (warnings("typo:7400"), warnings(node.address)) == (1, 0)
 
 
@@ -154,7 +155,8 @@ def test_every_master_has_the_clusters_figures_and_revocations(tmp_path):
             return shown == {(asked + missed, hits)} and (tenants_hits, none) == (hits, [0, 0])
 
         until(lambda: [stat(master)[0] for master in masters] == [CHAIN_BLOCKS] * 2, 30)
-        until(lambda: unlucky.put(["a"], [b"a"]).ok)  # Only what a node knows is listed.
+        # A namespace is listed only after a node has seen it.
+        until(lambda: unlucky.put(["a"], [b"a"]).ok)
         until(lambda: read(lucky, 1) and own(cluster.masters[0])[1])
         until(lambda: not unlucky.match_prefix(["never put"]).blocks and own(cluster.masters[1])[0])
         until(agree, 30)

@@ -1,7 +1,7 @@
-"""One contract over pairs of features: the same checks, on every row of a table of deployments.
+"""Pairwise feature tests, which run the same checks on each deployment in `TABLE`.
 
-The checks of a row share its processes. Each has a prompt of its own and leaves no block behind, so
-any of them can run alone: `pytest tests/cluster/test_pairs.py -k "tenant and writing"`.
+The checks of one table row share a deployment. Each check uses its own prompt and cleans up, so it
+can run alone: `pytest tests/cluster/test_pairs.py -k "tenant and writing"`.
 """
 
 import itertools
@@ -19,7 +19,7 @@ from ways import missing_ucx
 
 import kvstore
 
-# Most faults need a cluster with two replicas, so those rows have every pair by themselves.
+# The rows with two replicas cover all feature pairs on their own, as most faults need replicas.
 TABLE = """
     store     transport  paths       token    replicas  ssd     policy    fill   way
     embedded  -          -           -        -         ssd     lru       empty  put
@@ -92,9 +92,10 @@ TABLE = """
     cluster   tcp        two         none     2         ssd     adaptive  empty  mooncake
 """
 BLOCKS = 8
-LONG_BLOCKS = 32  # That is 1 MiB, from which a transfer is spread over paths and nodes.
+# These blocks total 1 MiB, the smallest transfer that is spread over paths and nodes.
+LONG_BLOCKS = 32
 WAIT_S = 30.0
-WAIT_FOR_FAULT_S = 0.5  # A check that is expected to fail would wait in vain.
+WAIT_FOR_FAULT_S = 0.5  # Checks that are expected to fail use this shorter timeout.
 
 
 def row_of(line):
@@ -109,7 +110,7 @@ def name_of(row):
 
 
 def meets(row, condition):
-    """A condition gives some features a value, or a tuple of values."""
+    """Returns whether `row` matches `condition`, which maps features to their allowed values."""
     return all(
         getattr(row, feature) in (values if isinstance(values, tuple) else (values,))
         for feature, values in condition.items()
@@ -118,7 +119,7 @@ def meets(row, condition):
 
 # ---- the checks ----------------------------------------------------------------------------------
 
-CHECKS = {}  # each with the condition of the rows in which it has a meaning
+CHECKS = {}  # Maps each check to the condition that selects the table rows it applies to.
 REPLICATED = {"store": "cluster", "replicas": 2}
 
 
@@ -131,7 +132,7 @@ def check(**condition):
 
 
 class Trial(ExitStack):
-    """One check's prompt and clients."""
+    """The state of one check: its prompt and its clients."""
 
     def __init__(self, deployment, wait_s):
         super().__init__()
@@ -144,11 +145,13 @@ class Trial(ExitStack):
         return self.enter_context(closing(client))
 
     def holder(self, choose=max):
-        """The node with the most of the prompt's blocks, or with `min` the fewest."""
+        """Returns the node that holds most of the prompt's blocks, or fewest if `choose` is
+        `min`.
+        """
         return choose(self.deployment.members, key=lambda member: len(member.store.list()))
 
     def soon(self, look, expected):
-        """Waits until `look()` gives what is expected, and else fails with what it gave."""
+        """Waits until `look()` returns `expected`, and fails with the last value on timeout."""
         seen = [None]
 
         def is_expected():
@@ -162,12 +165,12 @@ class Trial(ExitStack):
             raise
 
     def spread(self):
-        """For each number of copies, how many blocks have it."""
+        """Returns a histogram of the blocks' replica counts."""
         return Counter(self.deployment.holders().values())
 
     def await_copies(self):
         self.soon(self.spread, {self.copies: BLOCKS})
-        if self.row.store == "cluster":  # A master hears of a copy after it has arrived.
+        if self.row.store == "cluster":  # The master's index lags behind a completed copy.
             self.soon(self.deployment.indexed, self.deployment.holders())
 
     def short_blocks(self):
@@ -190,11 +193,11 @@ def another_client_reads_what_was_written_at_once(trial):
 
 @check(store=("node", "cluster"))
 def the_client_has_the_rows_transport_and_paths(trial):
-    """Otherwise the other checks would pass without them."""
+    """Guards against the other checks passing on the wrong transport or number of paths."""
     client, row = trial.client(), trial.row
     assert client.store.transport == (row.transport if row.store == "node" else "cluster")
     if row.transport == "tcp" and row.paths != "one":
-        client.store.usage()  # It connects to every node.
+        client.store.usage()  # This call connects to every node.
         working = len(trial.deployment.members) * (2 if row.paths == "two" else 1)
         trial.soon(lambda: sum(path.state == "active" for path in client.store.paths()), working)
 
@@ -246,7 +249,10 @@ def a_write_of_held_blocks_makes_up_their_replicas(trial):
 
 
 def use_during_a_flood(trial, *, replicated=False):
-    """The reader's host has one replica, so no chance decides which one it reads."""
+    """Keeps reading a prompt while other puts flood the store.
+
+    One replica is on the reader's host, so the reader always picks the same one.
+    """
     client = trial.client(placement="local")
 
     def use():
@@ -256,7 +262,8 @@ def use_during_a_flood(trial, *, replicated=False):
     use()
     if replicated:
         trial.await_copies()
-        trial.deployment.push(1)  # The flood's mark is then clearly younger than each replica.
+        # Put 1 MiB first, so that the flood's marker is clearly newer than every replica.
+        trial.deployment.push(1)
     trial.deployment.flood(between=use)
 
 
@@ -274,7 +281,8 @@ def blocks_in_use_keep_their_replicas(trial):
 @check(ssd="ssd", fill="full")
 def blocks_come_back_from_the_ssd(trial):
     trial.client().write()
-    trial.deployment.push(DRAM_MIB + 5)  # The tier's buffers hold the last 3 MiB or less.
+    # Overfill DRAM by 5 MiB, because the SSD tier buffers up to 3 MiB in memory.
+    trial.deployment.push(DRAM_MIB + 5)
 
     def read_bytes():
         return sum(member.store.usage().ssd_read_bytes for member in trial.deployment.members)
@@ -341,7 +349,10 @@ def the_count_of_held_blocks_is_true(trial):
         return
 
     def errors():
-        """A node's line counts its DRAM, and a master's sum counts each key in any tier once."""
+        """Returns how far each count in `kvstore stat` is from the true count.
+
+        A node's row counts blocks in DRAM. The master's total counts distinct keys in all tiers.
+        """
         stat = deployment.ask("stat")
         in_dram = [member.store.usage().slots for member in members]
         keys = len(deployment.holders()) + sum(len(member.filler.list()) for member in members)
@@ -367,8 +378,11 @@ def a_used_block_whose_replica_was_evicted_is_repaired_or_counted(trial):
     reader = trial.client()
 
     def uncounted():
-        """Eviction alone is no reason to count or to copy, and one read may not be either: a node
-        reports a block's use once in a period, and perhaps before the other reports the eviction.
+        """Reads the prompt, and returns how many under-replicated blocks the master has not
+        counted.
+
+        Only a use after the eviction triggers counting and repair. One read may not suffice: a node
+        reports a block's use once per period, possibly before the other node reports the eviction.
         """
         assert reader.read() == BLOCKS
         return trial.spread()[1] - trial.short_blocks()
@@ -394,7 +408,7 @@ def a_read_counts_as_a_hit_once(trial):
 
 @check(way="mooncake")
 def a_get_into_a_buffer_counts_as_a_hit(trial):
-    """docs/misses.md promises that of Mooncake's gets, and of no others."""
+    """docs/misses.md promises this only for gets through the Mooncake API."""
     client, before = trial.client(), trial.hit_tokens()
     client.write()
     assert client.get() == BLOCKS
@@ -403,7 +417,7 @@ def a_get_into_a_buffer_counts_as_a_hit(trial):
 
 @check(**REPLICATED)
 def a_killed_node_costs_no_block_and_no_write(trial):
-    """It is a row's last check, since the next one would need new processes."""
+    """This check runs last in each row, because any check after it would need a new deployment."""
     deployment, writer = trial.deployment, trial.client()
     writer.write()
     trial.await_copies()
@@ -418,11 +432,11 @@ def a_killed_node_costs_no_block_and_no_write(trial):
     trial.soon(lambda: sum(count >= 2 for count in deployment.holders().values()), 2 * BLOCKS)
 
 
-# ---- the product's faults ------------------------------------------------------------------------
+# ---- known product bugs --------------------------------------------------------------------------
 
 
 class Fault(NamedTuple):
-    """These checks must fail in the rows that meet the condition. A mend deletes its entry."""
+    """A known bug: `checks` must fail in the rows that match `condition`. Delete it once fixed."""
 
     cause: str
     condition: dict
@@ -436,7 +450,7 @@ def causes(row, function):
     return [f.cause for f in FAULTS if function in f.checks and meets(row, f.condition)]
 
 
-# ---- the contract --------------------------------------------------------------------------------
+# ---- running the checks --------------------------------------------------------------------------
 
 
 def cases():
@@ -454,7 +468,7 @@ def skip_without_ucx(row):
 
 
 class Shared:
-    """The deployment of the latest row."""
+    """Caches the current row's deployment, so that the row's checks share its processes."""
 
     def __init__(self, folders):
         self._folders, self._deployment = folders, None
@@ -474,7 +488,7 @@ class Shared:
         deployment, self._deployment = self._deployment, None
         if deployment is not None:
             deployment.close()
-            shutil.rmtree(deployment.folder)  # It has the SSD tiers.
+            shutil.rmtree(deployment.folder)  # The folder holds the large SSD tier files.
 
 
 @pytest.fixture(scope="module")
@@ -485,14 +499,17 @@ def shared(tmp_path_factory):
 
 @pytest.fixture
 def deployment(shared, row):
-    """After a check no client has left a lease or a grant, and the nodes' accounts agree."""
+    """Yields the row's deployment, then checks for leaked leases and grants and for
+    accounting errors.
+    """
     skip_without_ucx(row)
     running = shared.take(row)
     if row.fill == "full":
-        running.push(1)  # The last check's blocks have left room.
+        running.push(1)  # Refill the space that the previous check freed.
     yield running
     print(running.logs())
-    if running.has_lost_a_node:  # Its master counts the lost blocks for some seconds more.
+    # Discard the deployment, because its master counts lost blocks for a few more seconds.
+    if running.has_lost_a_node:
         shared.close()
         return
     try:
@@ -533,7 +550,7 @@ def test_a_refused_pair_raises_its_error(tmp_path, pair):
             running.client(1, BLOCKS)
 
 
-# ---- the table -----------------------------------------------------------------------------------
+# ---- coverage of the table -----------------------------------------------------------------------
 
 
 def pairs_in(rows):

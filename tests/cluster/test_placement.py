@@ -1,6 +1,7 @@
-"""What is lost by spreading one pool over many nodes: a recorded trace over 16 of them, in one
-process and without clocks.
-`python tests/cluster/test_placement.py FOLDER_OF_TRACES` prints the figures.
+"""Measures the hit ratio lost by splitting one pool over 16 nodes.
+
+A recorded trace is replayed in one process, independent of time. `python
+tests/cluster/test_placement.py FOLDER_OF_TRACES` prints the results.
 """
 
 from __future__ import annotations
@@ -22,17 +23,19 @@ from kvstore.replay.workload import BLOCK_TOKENS, read_trace, summarize
 from kvstore.types import Status
 
 SPEC = kvstore.BlockSpec(model="placement", block_tokens=BLOCK_TOKENS, block_bytes=64)
-CAPACITY_BLOCKS = 10_000  # of all nodes together
+CAPACITY_BLOCKS = 10_000  # This is the total capacity of all nodes.
 
 
 class Copies:
-    """Counts evictions of a block's last copy while a block chained to it was still held."""
+    """Counts the evictions that remove a block's last replica while a child block is still
+    stored.
+    """
 
     def __init__(self) -> None:
         self.evicted_blocks = self.orphaned = 0
         self._copies: Counter[bytes] = Counter()
         self._parent: dict[bytes, bytes] = {}
-        self._children: Counter[bytes] = Counter()  # held ones, by parent
+        self._children: Counter[bytes] = Counter()  # Counts the stored children of each block.
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:
         for place, status in enumerate(statuses, first):
@@ -54,9 +57,10 @@ class Copies:
 
 
 def hit_ratio_over(num_nodes: int, trace: Path) -> tuple[float, float]:
-    """Of a cluster whose clients have no node of their own; and the share of orphaning evictions.
+    """Returns a cluster's hit ratio and the fraction of evictions that leave orphaned blocks.
 
-    Each chain's new blocks go to the node that the first of them draws, as the client does it.
+    Clients have no local node. As in the real client, the key of a chain's first new block selects
+    the node for all its new blocks.
     """
     rows = list(read_trace(trace))
     summary = summarize(rows)
@@ -94,7 +98,7 @@ def hit_ratio_over(num_nodes: int, trace: Path) -> tuple[float, float]:
 @pytest.mark.trace
 def test_sixteen_nodes_hit_nearly_as_one_pool_of_their_size(trace_dir: Path) -> None:
     ratio, orphaned = hit_ratio_over(16, trace_dir / "conversation_trace.jsonl.gz")
-    assert ratio >= 0.195  # one pool: .2116
+    assert ratio >= 0.195  # A single pool reaches 0.2116.
     assert orphaned <= 0.02
 
 

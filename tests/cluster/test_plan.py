@@ -1,4 +1,4 @@
-"""The live curve beside real stores of other sizes, `kvstore plan`, and `kvstore trace record`."""
+"""Tests the live hit-ratio curve against real stores, `kvstore plan` and `kvstore trace record`."""
 
 import json
 import signal
@@ -31,7 +31,9 @@ PRICES = ("--dram-price", 1, "--gpu-price", 2, "--prefill-speed", 1000)
 
 
 def chats(count, seed, requests):
-    """Each request draws one of `count` prompts of 16 blocks, so the curve is a straight line."""
+    """Returns requests drawn uniformly from `count` 16-block prompts, so hits grow linearly
+    with size.
+    """
     lots = np.random.default_rng(seed).integers(0, count, requests)
     return [
         Request(at, 16 * 512, 1, tuple(range(16 * lot, 16 * lot + 16)))
@@ -72,7 +74,7 @@ def test_a_store_samples_its_keys_and_measures_its_size_beside_other_ranks():
 
 
 class InTurn:
-    """Each match goes to the next store."""
+    """Sends matches to several stores in round-robin order."""
 
     def __init__(self, stores):
         self.stores = stores
@@ -86,7 +88,7 @@ class InTurn:
 
 
 def cluster(pool, masters, nodes, mib, **options):
-    """Returns a store at each master."""
+    """Starts a cluster. Returns the masters' addresses and one store connected to each master."""
     addresses = [pool.master.address]
     for number in range(1, masters):
         (pool.folder / str(number)).mkdir()
@@ -99,7 +101,7 @@ def cluster(pool, masters, nodes, mib, **options):
     patient = {"timeout_s": 10, "match_timeout_s": 2}
     stores = [pool.enter_context(kvstore.connect(at, SPEC, **patient)) for at in addresses]
     until(lambda: all(store.usage().pool_bytes == nodes * mib * MIB for store in stores))
-    time.sleep(1.5)  # The masters hear of each other.
+    time.sleep(1.5)  # Let the masters discover each other.
     return addresses, stores
 
 
@@ -127,7 +129,8 @@ def test_three_masters_have_one_curve_and_one_recording(tmp_path, set_timing):
     assert [size["dram_bytes"] // MIB for size in plan["sizes"] if size["today"]] == [4]
     assert plan["token_bytes"] == pytest.approx(4096 / 16, rel=0.15)
 
-    recorded = list(read_trace(file))  # 16 blocks of 16 tokens are one of a trace.
+    # One block of the recorded trace covers 16 store blocks of 16 tokens.
+    recorded = list(read_trace(file))
     assert {(request.input_length, len(request.hash_ids)) for request in recorded} == {(256, 1)}
     lots = sorted(np.unique([each.hash_ids[0] for each in trace], return_counts=True)[1])
     ids, counts = np.unique([each.hash_ids[0] for each in recorded], return_counts=True)
@@ -248,7 +251,8 @@ def test_a_plan_prices_only_what_the_store_adds_to_the_engines_caches(trace):
     asked += ["--engine-cache", "16GiB"]
     assert "include the engines' own hits" not in run(*asked)
     plan = json.loads(run(*asked, "--json").splitlines()[-1])
-    small, large = plan["sizes"][-4], plan["sizes"][-2]  # These hold 8 and 32 of the 64 prompts.
+    # These two sizes hold 8 and 32 of the 64 prompts.
+    small, large = plan["sizes"][-4], plan["sizes"][-2]
     assert (small["store_share"], small["added_hourly_tokens"]) == (0, 0)
     shares = [large[f"{name}_share"] for name in ("engine", "store", "computed")]
     assert shares == pytest.approx([0.25, 0.25, 0.5], abs=0.03)
@@ -259,7 +263,8 @@ def test_a_plan_prices_only_what_the_store_adds_to_the_engines_caches(trace):
 
 
 def test_a_sample_of_the_blocks_gives_the_plan_of_all(monkeypatch):
-    requests = [*chats(64, 3, 400), Request(400, 512, 1, (1025,))]  # The last is in no sample.
+    # The last request's only block is left out of every sample.
+    requests = [*chats(64, 3, 400), Request(400, 512, 1, (1025,))]
     whole = plan_of_trace(requests, "lru", 1024, (0, 0), on_ssd=False)
     monkeypatch.setattr("kvstore.sim.sample.WHOLE_IDS_MAX", 0)
     monkeypatch.setattr("kvstore.sim.sample.PROMPT_BLOCKS_MIN", 4)
@@ -286,7 +291,7 @@ def test_a_plan_forecasts_nothing_from_a_few_seconds(tmp_path, rows):
 
 
 def live(prompts, recent):
-    """A store that has found 800,000 of a million tokens in six hours."""
+    """Returns the hit statistics of a store that hit 800,000 of a million tokens in six hours."""
     missed = [200_000] + [0] * (len(_core.CAUSES) - 1)
     unread = [0] * len(_core.UNREAD_CAUSES)
     space = (b"id", b"", b"m", SPEC.canonical(), 1, 800_000, 0, missed, unread, prompts, recent)
@@ -316,7 +321,7 @@ def test_a_live_plan_forecasts_nothing_from_a_burst_after_idle_hours():
 
 @pytest.mark.slow
 def test_a_pause_between_one_request_and_a_burst_is_no_traffic(set_timing):
-    set_timing(recent_period=60)  # A forecast then needs 12 s.
+    set_timing(recent_period=60)  # With this period, a forecast needs 12 s of traffic.
     with kvstore.open(SPEC, dram=16 * MIB) as store:
         serve(store, keys_of(range(8)))
         until(lambda: store.demand().curve.blocks == 8)
@@ -376,10 +381,10 @@ def test_the_curve_beside_real_clusters_of_half_and_twice_the_size(
             for _ in range(2):
                 pool.node("", int(mib * factor), policy=policy)
             pool.leader()
-            time.sleep(3)  # The masters settle, and hear of each other.
+            time.sleep(3)  # Let the masters complete their indexes and discover each other.
             stores = [kvstore.connect(each.address, SPEC, **patient) for each in pool.masters]
             stores = [pool.enter_context(store) for store in stores]
-            # Under adaptive, a put that is large beside a node's spare room evicts by LRU.
+            # Keep puts small, as the adaptive policy falls back to LRU if they exceed free space.
             ratio = hit_ratio(InTurn(stores), trace, 1e6, step=64 if policy == "lru" else 12)
             return ratio, curve_after(stores[0], trace)
 

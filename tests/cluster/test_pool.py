@@ -1,4 +1,4 @@
-"""A cluster's memory is one pool: where puts go, and where reads come from."""
+"""Tests which nodes of a cluster receive puts and serve reads."""
 
 import threading
 from collections import Counter
@@ -22,7 +22,10 @@ def pool(tmp_path):
 
 
 def shares(nodes, host):
-    """Of 4,000 chains, by node. A node is (host, GiB, eviction age, free GiB); no age: wire 1."""
+    """Places 4,000 chains and returns the fraction that each node receives.
+
+    A node is (host, GiB, eviction age, free GiB). An age of None stands for wire version 1.
+    """
     described = [(number + 1, gib * GIB, at, False) for number, (at, gib, *_) in enumerate(nodes)]
     loads = [None if age is None else (age, free * GIB) for _, _, age, free in nodes]
     random = np.random.default_rng(1)
@@ -51,7 +54,8 @@ def test_placement_follows_eviction_age_and_free_space(nodes, expected):
 def test_a_working_set_larger_than_the_own_node_fills_the_others(pool):
     nodes = [pool.node("", 8), pool.node("b", 8), pool.node("c", 24)]
     store = pool.store()
-    assert store.settle()  # A put does not wait at a node whose pool is still being populated.
+    # Wait until the pools are populated, because a put skips a node that is not ready.
+    assert store.settle()
     for chain in range(30):
         put(store, chain)
     assert sum(read(store, chain) for chain in range(30)) == 30 * CHAIN_BLOCKS
@@ -139,7 +143,7 @@ def test_views_fetch_what_is_on_another_host(pool):
     own, other = pool.node(""), pool.node("b")
     put(pool.store(), 1, 8, node=own.address)
     put(pool.store(), 1, node=other.address)
-    Path(other.path).unlink()  # Another host's socket is out of reach.
+    Path(other.path).unlink()  # Remove the Unix socket, as if the node were on another host.
     store = pool.store(transport="auto")
     with store.match_prefix(keys_of(store, 1)) as hit:
         assert b"".join(bytes(view) for (view,) in hit.views()) == bytes_of(1).tobytes()
@@ -179,7 +183,8 @@ def test_a_long_prefix_is_read_from_its_replicas_at_the_same_time(pool):
         with store.match_prefix(keys_of(store, 1, 128)) as hit, frozen.paused():
             reader = threading.Thread(target=hit.read, args=(out,))
             reader.start()
-            until(lambda: out[63].any() or out[127].any(), 4)  # The frozen one is given 5 s.
+            # Data must arrive before the read from the frozen node times out at 5 s.
+            until(lambda: out[63].any() or out[127].any(), 4)
             assert not (out[63].any() and out[127].any())
             frozen.resume()
             reader.join()
@@ -192,10 +197,12 @@ def test_a_put_that_does_not_wait_for_its_grant_stores_only_what_finds_room(tmp_
         store = pool.store()
         put(store, 1, 104)
         with store.match_prefix(keys_of(store, 1, 104)) as hit:
-            assert len(hit.lengths) == 104  # They are leased, so only 24 slots are left.
+            # These 104 blocks are leased, so only 24 slots are left.
+            assert len(hit.lengths) == 104
             result = store.put(keys_of(store, 2, 31), bytes_of(2, 31), timeout=2)
             assert list(result) == [kvstore.Status.OK] * 24 + [kvstore.Status.OUT_OF_SPACE] * 7
-            assert read(store, 2, 31) > 0  # The node has evicted the tail for its reserve.
+            # The node has evicted the chain's suffix to refill its free-space reserve.
+            assert read(store, 2, 31) > 0
         assert read(store, 1, 104) == 104
         assert store.usage().granted_blocks == 0
         store.audit()

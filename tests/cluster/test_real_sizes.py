@@ -1,4 +1,6 @@
-"""Long chains on many ranks, and large stores. Costs are counted in bytes and keys, not time."""
+"""Tests long chains on many ranks, and large stores. Costs are counted in bytes and keys,
+not time.
+"""
 
 import itertools
 from contextlib import ExitStack
@@ -37,7 +39,7 @@ def extend(store, keys, first, end, **options):
 
 
 class Watched(ExitStack):
-    """A master, and two nodes in this process, which a client reaches through relays."""
+    """A master and two in-process nodes, behind relays that count the clients' traffic."""
 
     def __init__(self, folder):
         super().__init__()
@@ -62,7 +64,7 @@ class Watched(ExitStack):
         return node
 
     def cost(self, work):
-        """The bytes that clients send during `work`, and the keys that the nodes look up."""
+        """Returns how many bytes clients send and how many keys nodes look up during `work`."""
         before = sum(node.num_lookups() for node in self._cores)
         sent = self.sent(work).sum()
         return np.array([sent, sum(node.num_lookups() for node in self._cores) - before])
@@ -71,7 +73,7 @@ class Watched(ExitStack):
         return self.pool.store(self.master.address, spec, **options)
 
     def sent(self, work):
-        """The bytes that the master gets from clients during `work`, and those that nodes get."""
+        """Returns how many bytes clients send to the master and to the nodes during `work`."""
         before = [relay.so_far()["up"] for relay in (self.master, *self.nodes)]
         work()
         master, *nodes = [relay.so_far()["up"] for relay in (self.master, *self.nodes)] - np.array(
@@ -86,11 +88,11 @@ def watched(tmp_path_factory):
         yield cluster
 
 
-# ---- a save costs what it adds -------------------------------------------------------------------
+# ---- a save's cost depends only on its new blocks ------------------------------------------------
 
 
 def saver(store, way):
-    """Returns save(keys, steps), which saves the blocks between the numbers of each step."""
+    """Returns save(keys, steps), which saves the block range (first, end) of each step."""
     pages = np.ones((8192, 64), np.uint8)
     paged, groups = store.register_paged([pages]), store.register_groups({0: [pages]})
 
@@ -134,13 +136,15 @@ def test_ten_times_the_prompt_costs_ten_times_and_a_decoded_block_the_same(watch
         prefill = [(first, first + 256) for first in range(0, blocks, 256)]
         decode = [(first, first + 1) for first in range(blocks, blocks + 32)]
         costs.append([watched.cost(lambda k=keys, s=s: save(k, s)) for s in (prefill, decode)])
-        assert store.exists(keys).all()  # A match would bring verdicts, which are looked up later.
-    # The master checks replicas in the background, which would count among the keys at any time.
+        # Avoid a match here, because its eviction hints would add to later lookup counts.
+        assert store.exists(keys).all()
+    # With replicas, compare only bytes, because background replica checks also look up keys.
     measures = 1 if place == "replicas" else 2
     (short_prefill, short_decode), (long_prefill, long_decode) = np.array(costs)[..., :measures]
     assert (short_prefill >= 1024).all()
     assert (long_prefill <= 12 * short_prefill).all()
-    assert (long_decode <= 2 * short_decode).all()  # The long one may be on a second node.
+    # The factor of 2 allows for the long chain spanning two nodes.
+    assert (long_decode <= 2 * short_decode).all()
     assert (short_decode < [32 * 1024, 32 * 16][:measures]).all()
 
 
@@ -153,7 +157,7 @@ def test_a_new_turn_names_its_head_to_its_holder_and_not_to_the_master(watched):
     assert keys.array.nbytes < nodes < 1.2 * keys.array.nbytes
 
 
-# ---- a head never goes before its tail -----------------------------------------------------------
+# ---- a prefix is never evicted before its suffix -------------------------------------------------
 
 
 def is_prefix(held):
@@ -282,14 +286,14 @@ def test_a_match_names_each_block_once_for_all_groups_ranks_and_sizes(watched, p
         keys, found = chain_of(store, 0, 3000), []
         save_all(stack, connect, spec, 8, keys, range(1000))
         save_all(stack, connect, spec, 2, keys, range(1000, 2000))
-        store.match_groups(keys)  # It connects to the holders.
+        store.match_groups(keys)  # The first match opens the connections to the nodes.
         for match in (lambda: store.match_groups(keys), lambda: store.match_prefix(keys, ranks=8)):
             sent = watched.sent(lambda match=match: found.append(match())).sum()
             assert keys.array.nbytes < sent < keys.array.nbytes + 1000
         assert found[0].writers(1).tolist() == [8] * 1000 + [2] * 1000 + [0] * 1000
         assert (found[0].longest(), found[1].blocks) == (2000 * 16, 1000)
 
-        relay = stack.enter_context(Relay("127.0.0.1:1"))  # Nobody answers there yet.
+        relay = stack.enter_context(Relay("127.0.0.1:1"))  # The relay has no live target yet.
         options = {"transport": "tcp", "wait": False, "match_timeout_s": 30}
         early = stack.enter_context(kvstore.connect(relay.address, spec, **options))
         relay._target = ("127.0.0.1", int(address.rpartition(":")[2]))

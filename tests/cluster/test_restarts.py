@@ -1,4 +1,4 @@
-"""A node that stops in order leaves its pool to the next process."""
+"""Tests warm restarts, in which a cleanly stopped node passes its DRAM pool to the next process."""
 
 import os
 import random
@@ -51,13 +51,15 @@ def connect(node, spec=ANY):
 
 
 def value(number):
-    """Of many sizes: in small cells, in borrowed large ones, and across frames."""
+    """Returns seeded random bytes, sized to cover small cells, borrowed large cells and
+    several frames.
+    """
     generator = random.Random(number)
     return generator.randbytes(int(2 ** generator.uniform(3, 21.5 if number % 10 == 0 else 17)))
 
 
 def held(store, numbers):
-    """Those that it has. Their bytes are checked without a checksum's help."""
+    """Returns the `numbers` whose blocks are stored, and compares their bytes directly."""
     found = []
     for number in numbers:
         with store.match_prefix([f"{number}"]) as hit:
@@ -103,7 +105,7 @@ def test_the_oldest_kept_blocks_are_evicted_first(node):
 
 
 def test_several_threads_fill_the_table_in_the_order_of_age(tmp_path, holder):
-    """The pool has 8,192 cells, and a thread takes about a thousand blocks at a time."""
+    """The pool holds 8,192 blocks, and each thread restores about a thousand at a time."""
     spec, blocks = replace(SPEC, block_bytes=2048), np.ones((1000, 2048), np.uint8)
     options = {"dram": 16 * MIB, "keep_pool": holder.path, "policy": "lru", "copy_threads": 3}
     with NodeProcess(tmp_path, **options) as node:
@@ -119,7 +121,8 @@ def test_several_threads_fill_the_table_in_the_order_of_age(tmp_path, holder):
             assert store.settle(10)
             left = [store.exists(chain) for chain in chains]
     assert left[0][:10].all()
-    by_age = np.concatenate([chain[::-1] for chain in (left[0][10:], *left[1:])])  # tails first
+    # Reverse each chain, because its last block counts as its oldest.
+    by_age = np.concatenate([chain[::-1] for chain in (left[0][10:], *left[1:])])
     assert 1000 < by_age.argmax() < 6000
     assert by_age[by_age.argmax() :].all()
 
@@ -133,7 +136,7 @@ class Holding(subprocess.Popen):
         self.send_signal(signal.SIGSTOP)
 
     def wake(self):
-        """It writes into its slot. Returns whether its view is unchanged."""
+        """Resumes the client, which writes to its slot. Returns whether its view is unchanged."""
         self.send_signal(signal.SIGCONT)
         self.stdin.write("\n")
         return self.stdout.readline() == "True\n"
@@ -144,7 +147,7 @@ class Holding(subprocess.Popen):
 
 
 def churn(node, first):
-    """Fills the pool twice with blocks of the holding client's size; a check of all that stay."""
+    """Fills the pool twice over. Returns a function that verifies the blocks that remain."""
     size = holding_client.SIZE
     blocks = {f"{n}": np.full(size // 8, n).tobytes() for n in range(first, first + 512)}
     with connect(node, holding_client.SPEC) as store:
@@ -214,10 +217,12 @@ def test_a_kill_at_any_moment_of_a_restart_gives_no_wrong_byte(node, version, ki
             client.send_signal(signal.SIGSTOP)
             node.process.terminate()
             if turn % 2 == 0:
-                time.sleep(stop_s * generator.random() ** 3)  # Most of a stop is Python's exit.
+                # Favour early kills, because most of the stop time is Python exiting.
+                time.sleep(stop_s * generator.random() ** 3)
             else:
                 node.stop()
-                after_s = generator.uniform(0.8, 1.05) * start_s  # Most of it is imports.
+                # Kill near the end of startup, because most of that time goes to imports.
+                after_s = generator.uniform(0.8, 1.05) * start_s
                 killer = threading.Timer(after_s, lambda started: started.process.kill(), [node])
                 killer.start()
                 with suppress(AssertionError):
@@ -386,7 +391,7 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
             for n in range(4)
         ]
         store = pool.store(replicas=2)
-        time.sleep(2)  # The surveys that the joins have started end.
+        time.sleep(2)  # Let the replica scans triggered by the joins finish.
         for chain in range(200):
             put(store, chain)
         before = set()
@@ -413,6 +418,6 @@ def test_four_full_nodes_restart_under_traffic_and_copy_nothing(tmp_path):
         assert len(before & {block.key for block in store.list()}) >= 0.99 * len(before)
         assert sum(map(pool.blocks_at, nodes)) >= 0.99 * sum(counts)
         assert pool.copied("repair") == pool.copied("drain") == 0
-        # The replication factors have stayed in both tiers, so the loss of a node is noticed.
+        # Repair after a node loss shows that both tiers kept their replication factors.
         assert nodes[0].process.kill() is None
         until(lambda: pool.copied("repair") > 0, 20)

@@ -1,4 +1,4 @@
-"""A token that is revoked or rotated out stops working, on open connections too."""
+"""Tests that a token that is revoked or rotated out stops working, on open connections too."""
 
 import json
 from contextlib import suppress
@@ -86,7 +86,8 @@ def test_a_node_that_misses_a_revocation_is_named_and_takes_it_later(pool):
     with pytest.raises(kvstore.NodeRefused, match="tenant bob was revoked"):
         pool.of("bob", BOB, frozen.address)
 
-    pool.master.kill()  # The nodes remember what its state has lost.
+    # Restart the master without its state file; the nodes still know the revocation.
+    pool.master.kill()
     (state := pool.folder / "state.json").unlink()
     pool.master.start()
     until(lambda: json.loads(state.read_text())["revocations"] == {"bob": 1}, 30)
@@ -120,7 +121,8 @@ def test_a_rotation_frees_no_view(pool):
     node = pool.node("")
     store = pool.of("", pool.token_file, node.address)
     put(store, 0, 1)
-    for rotates in (False, True):  # The second view comes with its lookup, and nothing follows it.
+    # The second view is granted by the lookup itself, with no further message.
+    for rotates in (False, True):
         with store.match_prefix(keys_of(store, 0, 1)) as hit:
             [[view]] = hit.views()
             if rotates:

@@ -1,4 +1,4 @@
-"""What a master adds to the round trips of a put and a get."""
+"""Tests how many round trips a master adds to a put and a get."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,6 +1,6 @@
-"""kvstore/sizing.py against the daemons' heaps: it is never too low, and at most half too high.
+"""Tests that kvstore/sizing.py estimates between 1 and 1.5 times the daemons' real heap use.
 
-Payloads are tiny, since the bookkeeping follows the numbers of shards and checksums.
+Payloads are tiny, because the bookkeeping depends only on the numbers of shards and checksums.
 """
 
 import os
@@ -15,7 +15,7 @@ from pool import Pool
 import kvstore
 from kvstore import sizing
 
-SLOT_HEADER_BYTES = 64  # They lie in shared memory, and not on the heap.
+SLOT_HEADER_BYTES = 64  # Slot headers are in shared memory, not on the heap.
 
 
 def shape_of(spec):
@@ -27,7 +27,7 @@ def is_manifest(descriptor):
 
 
 def assert_covers(formula, measured, fixed=0):
-    """`fixed` is what the measurement may have of a daemon's share that does not follow blocks."""
+    """Asserts that the estimate is close. `fixed` allows for overhead unrelated to block count."""
     assert measured - fixed <= formula <= 1.5 * measured
 
 
@@ -64,12 +64,13 @@ def test_a_pool_and_its_manifest_cost_what_the_formula_says(tmp_path, policy):
 @pytest.mark.long
 @pytest.mark.parametrize("checksums", [160, 2])
 def test_a_full_ssd_costs_what_the_formula_says_through_restarts(tmp_path, checksums):
-    """All that the start has restored is then replaced, by other threads."""
+    """After the restart, other threads replace every restored block."""
     spec, folders = tiny_spec(checksums), [str(tmp_path / name) for name in "abcdef"]
     chains, capacity = 200, 120 * MIB
     formula = sizing.ssd_bookkeeping_bytes(shape_of(spec), len(folders) * capacity)
     buffers = len(folders) * 4 * MIB  # Each disk has up to four regions in memory.
-    many_cpus = {"MALLOC_ARENA_MAX": "256"}  # Each thread then has a heap of its own.
+    # This setting gives each thread its own malloc arena, as on a host with many CPUs.
+    many_cpus = {"MALLOC_ARENA_MAX": "256"}
     with (
         mock.patch.dict(os.environ, many_cpus),
         NodeProcess(tmp_path, dram=4 * MIB, ssd=folders, ssd_capacity=capacity) as node,
@@ -91,12 +92,13 @@ def test_a_full_ssd_costs_what_the_formula_says_through_restarts(tmp_path, check
     ("policy", "ranks"), [("lru", 1), ("lru", 8), ("adaptive", 1), ("adaptive", 4)]
 )
 def test_a_masters_index_costs_what_the_formula_says(tmp_path, policy, ranks):
-    """The node is filled twice."""
+    """The test puts twice the node's capacity, so the index also sees evictions."""
     spec, mib = tiny_spec(2, ranks), 16 * (1 + ranks)
     with Pool(tmp_path) as pool:
         pool.node("", mib, policy=policy)
         store = pool.store(spec=spec, transport="auto", timeout_s=60)
-        empty, shards = heap_bytes(pool.master), mib * MIB // 64  # The smallest cell has 64 bytes.
+        # The pool's smallest allocation is 64 bytes.
+        empty, shards = heap_bytes(pool.master), mib * MIB // 64
         fill(store, range(2 * shards // ranks // CHAIN_BLOCKS), ranks)
         held = store.usage().blocks * spec.block_bytes
         formula = sizing.index_bytes(shape_of(spec), held, adaptive=policy == "adaptive")

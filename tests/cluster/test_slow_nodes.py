@@ -1,4 +1,4 @@
-"""Clients avoid a node that is slow, say so, and come back to it."""
+"""Tests that clients avoid a slow node, log a warning, and use the node again once it recovers."""
 
 import itertools
 import json
@@ -20,10 +20,11 @@ DELAY_S = 0.15
 
 
 def three_nodes(pool):
-    """Returns the relay through which clients reach the last one."""
+    """Starts three nodes, and returns the relay through which clients reach the third."""
     port = pool.enter_context(socket.socket())
     port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    port.bind(("127.0.0.1", 0))  # The node can listen there beside it, and nobody else will.
+    # Binding reserves the port, and SO_REUSEADDR still lets the node listen on it.
+    port.bind(("127.0.0.1", 0))
     address = f"127.0.0.1:{port.getsockname()[1]}"
     relay = pool.enter_context(Relay(address))
     pool.node("a", 64, hot_fraction=0), pool.node("b", 64, hot_fraction=0)
@@ -38,7 +39,7 @@ def cluster(tmp_path):
 
 
 def goes_through(relay, call):
-    """Whether the call moves a block through the relay."""
+    """Returns whether the call moves a block through the relay."""
     before = relay.total
     call()
     return relay.total - before > 60_000
@@ -54,7 +55,7 @@ def test_puts_avoid_a_slow_node_until_it_has_recovered(cluster, caplog):
     def puts_there(count):
         return sum(goes_through(relay, lambda: put(store, next(chains), 1)) for _ in range(count))
 
-    assert puts_there(120) < 15  # Its share would be 40.
+    assert puts_there(120) < 15  # An even split would send 40 puts to the slow node.
     until(lambda: f"puts to {relay.address} are slow" in caplog.text)
 
     def is_named():
@@ -89,7 +90,7 @@ def test_reads_prefer_the_fast_replica(cluster):
         put(store, chain, 1, node=relay.address)
     relay.delay_s = DELAY_S
     slow = sum(goes_through(relay, partial(read, store, chain, 1)) for chain in range(60))
-    assert slow < 12  # Without a preference it would be half of them.
+    assert slow < 12  # A random choice would send 30 reads to the slow replica.
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Three masters on a real etcd: any answers, one leads, and what was cleared stays cleared."""
+"""Tests three masters on a real etcd: all answer, one leads, and clears survive failover."""
 
 import itertools
 import threading
@@ -24,7 +24,7 @@ HELD = range(8)
 
 
 class Replicated(ExitStack):
-    """Each master reaches etcd through a relay of its own."""
+    """A cluster with several masters, each of which reaches etcd through its own relay."""
 
     def __init__(self, folder, masters=3, *flags):
         super().__init__()
@@ -74,7 +74,7 @@ def cluster(tmp_path):
 
 @contextmanager
 def traffic(stores):
-    """Held blocks never miss, and new ones are stored."""
+    """Runs background traffic, and checks that stored blocks always hit and new puts succeed."""
     stop, failures = threading.Event(), []
 
     def loop():
@@ -111,7 +111,8 @@ def test_another_master_leads_and_no_call_notices(cluster, fault):
     nodes = [cluster.node(host, dram=64 * MIB) for host in "abc"]
     leader = cluster.leader()
     term = cluster.standing(leader)["term"]
-    stores = [cluster.store(replicas=2) for _ in range(8)]  # Each begins with any master.
+    # Use several clients, because each starts with a random master.
+    stores = [cluster.store(replicas=2) for _ in range(8)]
     for chain in HELD:
         put(stores[0], chain)
     other = stores[0].attach(kvstore.BlockSpec("other", block_bytes=None))
@@ -135,7 +136,9 @@ def test_another_master_leads_and_no_call_notices(cluster, fault):
 
 
 def test_a_node_refuses_the_orders_of_a_term_that_is_over(tmp_path):
-    """The old leader still believes in its lease. In a later term, its orders are taken."""
+    """The old leader still thinks it holds the lease. Its orders are accepted only in a
+    newer term.
+    """
     masters = [_core.Master(seed) for seed in (1, 2)]
     masters[0].set_leadership(5, 2**62, 2**62)
     masters[1].set_leadership(6, 0, 2**62)
@@ -209,7 +212,8 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
     node.start()
     with cluster.store(node.address) as store, store.attach(kept) as other:
         until(lambda: node.log().count("joined") == 6)
-        put(cluster.store(), 2)  # Reads and puts need no etcd, but the SSD waits for it.
+        # Reads and puts work without etcd, but restoring the SSD tier waits for etcd.
+        put(cluster.store(), 2)
         assert read(cluster.store(), 2) == CHAIN_BLOCKS
         assert not store.usage().ssd_on
         with pytest.raises(kvstore.NodeUnavailable, match="nothing was cleared"):
@@ -224,7 +228,7 @@ def test_what_was_cleared_stays_cleared_when_everything_restarts(cluster, tmp_pa
 
 @pytest.mark.slow
 def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answer(cluster):
-    """That holds once their counter exists, which a client of 0.3 raises for its upserts."""
+    """The rule applies once the upsert counter exists, which version 0.3 clients increment."""
 
     def client(address):
         store = cluster.enter_context(closing(MooncakeDistributedStore()))
@@ -237,9 +241,10 @@ def test_without_etcd_a_node_serves_upserted_objects_only_while_all_masters_answ
     until(lambda: nodes.raise_counter(nodes.look(b"")[1]), 30)
     other = cluster.masters[0]
     other.kill()
-    time.sleep(3)  # Its last reply counts for so long.
+    time.sleep(3)  # Wait until the killed master's last reply has expired.
     until(lambda: direct.get("key") == b"value", 30)
-    cluster.etcd.kill()  # For all the node knows, these two go on with upserts elsewhere.
+    # Now the node cannot rule out that etcd and the lost master accept upserts without it.
+    cluster.etcd.kill()
     until(lambda: direct.get("key") == b"", 30)
     other.start()
     until(lambda: direct.get("key") == b"value", 30)

@@ -54,7 +54,8 @@ def test_a_client_that_came_before_the_master_gets_the_cluster(tmp_path):
     ids=["match", "exists_async", "get", "get_async", "put", "remove"],
 )
 def test_the_call_that_first_meets_the_master_is_answered(tmp_path, first_call, set_timing):
-    set_timing(settling=0, maintenance_busy=600)  # Only a call makes the handshake.
+    # Delay the maintenance thread, so that the first call has to do the handshake.
+    set_timing(settling=0, maintenance_busy=600)
     with Pool(tmp_path) as pool:
         pool.master.kill()
         store = pool.store(wait=False, match_timeout_s=10)
@@ -66,7 +67,7 @@ def test_the_call_that_first_meets_the_master_is_answered(tmp_path, first_call, 
 
 
 def in_own_network(test):
-    """Makes a function of a folder and an ExitStack a test that runs in namespaces of its own."""
+    """Turns `test(folder, stack)` into a test that runs in new network and mount namespaces."""
     PROGRAMS[test.__name__] = test
 
     def run(tmp_path):
@@ -124,7 +125,8 @@ def test_a_silent_name_server_holds_no_call_up(folder, stack):
     (folder / "hosts").write_text("127.0.0.1 node.test\n")
     connect(stack, "node.test:7400")
     (folder / "hosts").write_text("")
-    in_time(lambda: put(connect(stack, "node.test:7400"), 1), 3)  # by the last answer
+    # The client falls back to the cached DNS answer.
+    in_time(lambda: put(connect(stack, "node.test:7400"), 1), 3)
 
 
 @pytest.mark.slow
@@ -137,7 +139,8 @@ def test_a_master_that_moves_costs_no_hit(folder, stack):
     until(lambda: advertised("127.0.0.2:7500"))
     store = connect(stack, "master.test:7500")
     put(store, 1)
-    time.sleep(3)  # The new master has waited its time for nodes, and believes that there is none.
+    # Let the new master's startup wait expire, so that it believes there are no nodes.
+    time.sleep(3)
     old.pause()
     (folder / "hosts").write_text("127.0.0.3 master.test\n")
     deadline = time.monotonic() + 15

@@ -1,4 +1,4 @@
-"""The master's status page, in a real browser; and who sees tenants' names on the metrics port."""
+"""Tests the master's status page in a real browser, and who may see tenant names in the metrics."""
 
 import re
 import shutil
@@ -42,7 +42,8 @@ def test_names_are_shown_only_with_the_clusters_token(tmp_path):
         with pytest.raises(urllib.error.HTTPError, match="401") as refused:
             fetch(f"{page}/status?names")
         refused.value.close()
-        assert "kvstore_index_keys" in fetch(f"{page}/")  # Only a browser gets the page there.
+        # The root URL serves the status page only to browsers, and metrics to other clients.
+        assert "kvstore_index_keys" in fetch(f"{page}/")
 
 
 def test_a_browser_shows_nodes_charts_and_names_as_text(tmp_path, set_timing):

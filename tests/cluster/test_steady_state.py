@@ -1,4 +1,6 @@
-"""A cluster whose tiers have been filled several times over, against one LRU of the same size."""
+"""Compares a cluster in steady state, filled several times over, with one LRU cache of
+equal size.
+"""
 
 import random
 import time
@@ -15,14 +17,15 @@ from typer.testing import CliRunner
 import kvstore
 from kvstore.cli.main import app
 
-SIZES = (16 << 10, 96 << 10, 160 << 10)  # two classes of small blocks, and large ones
+# The block sizes cover two small size classes and a large one.
+SIZES = (16 << 10, 96 << 10, 160 << 10)
 CHAT_BYTES = 480 << 10
 NODES, DRAM_MIB, SSD_MIB = 3, 64, 128
 WORDS = np.arange(CHAT_BYTES // 8, dtype=np.uint64) * 40503
 
 
 class Lru:
-    """The model: whole chats, no reserve and no rounding."""
+    """An ideal LRU cache of whole chats, with no free-space reserve and no size rounding."""
 
     def __init__(self, capacity_bytes):
         self.most, self.chats = capacity_bytes // CHAT_BYTES, OrderedDict()
@@ -36,8 +39,9 @@ class Lru:
 
 
 class Traffic:
-    """A tenant's chats. Half of its requests return to a chat, after a number of requests
-    whose logarithm is uniform between that of `span` and half of that.
+    """Generates one tenant's chat requests, half of which revisit an earlier chat.
+
+    The reuse distance, in requests, is log-uniform between sqrt(`span`) and `span`.
     """
 
     def __init__(self, stores, span, seed):
@@ -48,14 +52,17 @@ class Traffic:
         if self.history and self.random.random() < 0.5:
             back = int(self.span ** self.random.uniform(0.5, 1))
             chat = self.history[-min(back, len(self.history))]
-        else:  # The mix of sizes changes, so that memory has to move between them.
+        else:
+            # The mix of block sizes drifts, so memory has to move between size classes.
             favourite = 4 * len(self.history) // self.span % len(SIZES)
             chat = (self.random.choice([favourite, *range(len(SIZES))]), len(self.history))
         self.history.append(chat)
         return chat
 
     def request(self, chat):
-        """Returns the share of the chat that was a hit. Its bytes are checked."""
+        """Serves a chat and verifies the bytes read. Returns the fraction of its blocks
+        that hit.
+        """
         store, size = self.stores[chat[0]], SIZES[chat[0]]
         data = (WORDS + chat[1]).view(np.uint8).reshape(-1, size)
         keys, out = store.keys([chat[1] + 1] * 16 * len(data)), np.empty_like(data)
@@ -75,7 +82,8 @@ def stores_of(pool, tenant):
 @pytest.mark.ci
 @pytest.mark.parametrize("quotas", [False, True])
 def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas, set_timing):
-    set_timing(pull_room=20, pull_ssd=10, pull=30)  # Else a busy disk fails the drain's copies.
+    # Long timeouts keep a busy disk from failing the drain's copies.
+    set_timing(pull_room=20, pull_ssd=10, pull=30)
     total = NODES * (DRAM_MIB + SSD_MIB) * MIB
     with Shared(tmp_path) as pool:
         nodes = [
@@ -91,7 +99,7 @@ def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas, set_timing):
         if quotas:
             half = f"--dram {NODES * DRAM_MIB // 2}MiB --ssd {NODES * SSD_MIB // 2}MiB"
             pool.set_quotas(f"alice {half}", f"bob {half}")
-        # Under quotas bob sends twice as much, and must not take alice's half for it.
+        # With quotas, Bob sends twice as many requests but must not take Alice's half.
         turns = ["alice", "bob", "bob"] if quotas else ["alice", "bob"]
         span = 2 * total // CHAT_BYTES
         traffic = {name: Traffic(stores_of(pool, name), span, name) for name in ("alice", "bob")}
@@ -124,7 +132,7 @@ def test_hits_and_payload_are_those_of_one_lru(tmp_path, quotas, set_timing):
         ours, ideal = hits.T
         print(f"hits over the model's: {ours / ideal}; DRAM is {filled:.1%} payload")
         assert ours.sum() >= 0.9 * ideal.sum()
-        assert (ours >= 0.85 * ideal).all()  # of each tenant
+        assert (ours >= 0.85 * ideal).all()  # This bound applies to each tenant.
         assert filled >= 0.85
         watcher.audit()
 
@@ -137,7 +145,7 @@ def test_a_new_size_costs_a_tenant_at_its_quota_a_frame_or_two(tmp_path):
         pool.node("", 64)
         pool.set_quotas("alice --dram 32MiB", "bob --dram 32MiB")
         alice, bob = (Traffic(stores_of(pool, name), 1, 0) for name in ("alice", "bob"))
-        for number in range(200):  # Their blocks share every frame.
+        for number in range(200):  # Alternating puts leave both tenants' blocks in every frame.
             for store in (alice.stores[1], bob.stores[1]):
                 block = (WORDS[: SIZES[1] // 8] + number).tobytes()
                 assert store.put(store.keys([number + 1] * 32), block * 2).ok
@@ -147,7 +155,7 @@ def test_a_new_size_costs_a_tenant_at_its_quota_a_frame_or_two(tmp_path):
         assert small.put(small.keys([1] * 16), bytes(4096)).ok
         for each, had in zip((alice, bob), before, strict=True):
             assert each.stores[1].usage().bytes >= had - 4 * MIB
-        # When bob turns to another size for good, alice's blocks move aside, and stay whole.
+        # When Bob switches block size, compaction moves Alice's blocks without losing any.
         kept = {block.key for block in alice.stores[1].list()}
         for number in range(150):
             bob.request((2, number))
@@ -186,4 +194,4 @@ def test_an_empty_node_gets_twice_its_share_of_the_puts(tmp_path):
         store.match_prefix(store.keys([0] * 16))
         for number in range(200):
             assert store.put(store.keys([1000 + number] * 16), data[:65536]).ok
-        assert 30 < pool.blocks_at(new) < 90  # It has a seventh of the memory.
+        assert 30 < pool.blocks_at(new) < 90  # The new node has a seventh of the memory.

@@ -1,6 +1,6 @@
-"""Masters that store their members: what was removed stays removed, and all else stays.
+"""Tests that with stored membership, returning nodes lose removed blocks and keep all others.
 
-Every cluster here has a token, and its clients are those of a tenant with a quota.
+Every cluster here has a token, and its clients belong to a tenant with a quota.
 """
 
 import json
@@ -106,7 +106,8 @@ def test_a_forgotten_node_returns_with_all_but_what_was_removed(cluster, tiers, 
     there = cluster.objects(node.address)
     assert (there.get("upserted"), there.get("other")) == (b"", b"stays")
     until(lambda: read(store, 2) == CHAIN_BLOCKS and objects.get("upserted") == b"new")
-    assert store.remove(keys_of(store, 2)) == CHAIN_BLOCKS  # It is a member again.
+    # The node is a member again, so the removal reaches it.
+    assert store.remove(keys_of(store, 2)) == CHAIN_BLOCKS
     assert direct.list() == []
 
 
@@ -183,7 +184,8 @@ def test_kept_blocks_wait_for_etcd_and_their_node_is_not_ready(cluster):
     until(lambda: readiness(node))
     assert readiness(node) != "ok"
     assert read(cluster.store(node.address, token=SECRET), 1) == 0
-    assert node.stop() == 0  # It passes on what it has not yet served.
+    # The node hands over its pool even though it has not served from it yet.
+    assert node.stop() == 0
     node.start()
     until(lambda: readiness(node))
     assert readiness(node) != "ok"
@@ -225,6 +227,6 @@ def test_an_upsert_keeps_a_hard_pin_and_one_that_is_too_large_the_old_value(clus
     for node in (first, second):
         direct = cluster.store(node.address)
         assert direct.usage().pinned_blocks == 1
-        for chain in range(20):  # more than its DRAM holds
+        for chain in range(20):  # Put more than the node's DRAM holds.
             put(direct, chain)
         assert cluster.objects(node.address).get("key") == b"new"

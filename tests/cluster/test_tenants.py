@@ -1,4 +1,4 @@
-"""Tenants: their tokens open only their namespaces, and their quotas hold in the whole cluster."""
+"""Tests that a tenant's token opens only its own namespaces, and that quotas apply cluster-wide."""
 
 import json
 import re
@@ -60,7 +60,7 @@ class Shared(Pool):
     def set_quotas(self, *lines):
         for line in lines:
             self.run(f"tenants quota {line}")
-        time.sleep(1)  # The nodes ask for them ten times a second.
+        time.sleep(1)  # The nodes poll for quotas ten times a second.
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_a_digest_that_stands_for_a_salt_cannot_be_another_tenants(pool):
 
 
 def greeted(address, token, tenant):
-    """A connection of wire 4, which goes on also if the server's proof is not by this token."""
+    """Opens a connection with wire version 4, without verifying the server's proof of the token."""
     record = replace(SPEC, tenant=tenant).canonical()
     hello = raw.encode("Hello", **raw.hello_fields(version_min=2, version_max=4, record=record))
     hello += struct.pack("<II", 0, len(tenant)) + tenant.encode()
@@ -128,9 +128,10 @@ def greeted(address, token, tenant):
 
 
 def refusal_of(line, number):
-    """Why an empty message of this type is refused; None if it is answered."""
+    """Sends an empty message of type `number`. Returns the refusal, or None if it is answered."""
     with line:
-        with suppress(ConnectionError):  # Its refusal may have come before.
+        # The server may already have refused and closed the connection.
+        with suppress(ConnectionError):
             line.socket.sendall(raw.HEADER.pack(raw.MAGIC, number, 0, 0, 0, 0, 9, bytes(16)))
         while True:
             _, kind, _, size, *_ = raw.HEADER.unpack(line.read(raw.HEADER.size))
@@ -255,7 +256,7 @@ def test_a_tenant_takes_no_node_that_another_fills(pool, block_bytes, aims):
 
 
 def test_a_tenant_with_a_small_quota_keeps_its_busy_chat(pool):
-    """Its blocks turn over while the node's puts are far too few to renew a chain's stamp."""
+    """The tenant cycles through its quota in too few puts to refresh a chain's last-access time."""
     pool.node("", 128, policy="lru")
     pool.set_quotas("alice --dram 1MiB")
     alice, bob = pool.of("alice", ALICE, block_bytes=1024), pool.of("bob", BOB)
@@ -339,7 +340,8 @@ def test_an_ssd_keeps_a_tenants_share_and_knows_it_after_a_restart(pool, tmp_pat
         for store, chains in ((alice, 30), (bob, 200)):
             for chain in range(chains):
                 put(store, chain)
-        assert held(bob, range(182, 200)) >= 0.95  # He has replaced his own oldest blocks.
+        # Bob's new blocks have replaced his own oldest ones.
+        assert held(bob, range(182, 200)) >= 0.95
         assert held(alice, range(30)) >= 0.95
     node.stop()
     pool.master.kill()

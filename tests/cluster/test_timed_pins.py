@@ -1,4 +1,4 @@
-"""Pins with a time limit, which the node ends by itself."""
+"""Tests pins with a time limit, which the node releases automatically."""
 
 from contextlib import ExitStack
 
@@ -21,7 +21,7 @@ HOUR_S = 3600
 
 @pytest.fixture(params=["local", "node", "cluster"])
 def store(request, tmp_path):
-    """It has the chain 1, in a pool of 8 chains."""
+    """Yields a store that holds chain 1 and has room for 8 chains."""
     with ExitStack() as stack:
         if request.param == "local":
             made = stack.enter_context(kvstore.open(SPEC, dram="8MiB", policy="lru"))

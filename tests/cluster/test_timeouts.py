@@ -1,4 +1,6 @@
-"""A call has all of its timeout, and a cluster that is not known is not taken for empty."""
+"""Tests that a call may use its whole timeout, and that an unreached cluster is not treated
+as empty.
+"""
 
 import itertools
 import time
@@ -14,7 +16,7 @@ from relay import Relay
 import kvstore
 from kvstore import Status, _core
 
-DELAY_S = 0.06  # each way, so a round trip is longer than a match by default
+DELAY_S = 0.06  # With this one-way delay, a round trip exceeds the default match timeout.
 
 
 @pytest.fixture
