@@ -1,4 +1,6 @@
-"""The conductor's decisions against brute force: plain readings of the papers, on random states."""
+"""Compares the conductor's decisions on random states with naive versions of the papers'
+algorithms.
+"""
 
 import json
 import math
@@ -28,7 +30,7 @@ COST = A800_LLAMA_70B
 def algorithm_1(
     prompt: Prompt, candidates: list[Candidate], threshold: float
 ) -> tuple[float, int, int]:
-    """Line by line: the best time to the first token, its instance, and blocks copied to it."""
+    """Implements the Mooncake paper's Algorithm 1. Returns (best TTFT, instance, blocks copied)."""
     best_blocks, best_holder = 0, 0
     for i, candidate in enumerate(candidates):
         if candidate.own_blocks > best_blocks:
@@ -107,7 +109,7 @@ def test_prefixes_match_like_sets() -> None:
 
 
 def test_cached_prefills_cost_what_was_measured() -> None:
-    """95% cached, the FAST paper's Figure 14: not what the model was fitted on."""
+    """The times (FAST paper, Figure 14, 95% cached) were not used to fit the cost model."""
     measured_s = {8_000: 0.134, 16_000: 0.227, 32_000: 0.406, 64_000: 0.882, 128_000: 2.329}
     for tokens, seconds in measured_s.items():
         assert COST.prefill(tokens, tokens * 95 // 100) == pytest.approx(seconds, rel=0.15)
@@ -184,7 +186,7 @@ def test_wrong_options_are_refused() -> None:
 @pytest.mark.parametrize("option", ["ttft-s", "tbt-s", "drain-s"])
 def test_seconds_that_make_no_sense_are_refused_by_name(option: str, value: float) -> None:
     if (option, value) == ("drain-s", 0.0):
-        return  # it waits for nobody
+        return  # A drain time of 0 is valid and means not to wait.
     serve = ["conductor", "serve", "--engine", "http://127.0.0.1:1", "--listen", "no address"]
     refused = CliRunner().invoke(app, [*serve, f"--{option}={value}"])
     assert refused.exit_code == 2
@@ -264,7 +266,8 @@ def test_a_cost_model_is_found_again_from_its_own_times(tmp_path: Path) -> None:
     (tmp_path / "mine.json").write_text(told.stdout)
     mine = preset(str(tmp_path / "mine.json"))
     said = f"a prompt of 1,000 tokens takes {mine.prefill(1000, 0):.3f} s"
-    assert said in told.stderr  # who gave milliseconds sees it
+    # The printed example lets a user notice times given in milliseconds by mistake.
+    assert said in told.stderr
     for tokens, cached in ((1000, 0), (50_000, 0), (50_000, 40_000)):
         assert mine.prefill(tokens, cached) == pytest.approx(COST.prefill(tokens, cached), rel=0.03)
     assert mine.step(20, 100_000) == pytest.approx(COST.step(20, 100_000), rel=0.01)

@@ -1,4 +1,7 @@
-"""What an agent sends counts on every route. engines/test_vllm_dialects.py compares with vLLM."""
+"""Tests that the conductor reads an agent's whole prompt in every API format.
+
+engines/test_vllm_dialects.py compares the results with vLLM.
+"""
 
 import json
 
@@ -20,7 +23,7 @@ def test_tools_calls_results_and_formats_count_with_and_without_a_tokenizer(path
 
 
 def damaged(value):
-    """Yields it with each of its values replaced in turn."""
+    """Yields copies of a JSON value, each with one element replaced by an invalid one."""
     yield from (None, 7, "text", [[]], {"type": []})
     if isinstance(value, dict):
         yield from (value | {name: bad} for name in value for bad in damaged(value[name]))

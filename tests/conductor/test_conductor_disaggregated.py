@@ -1,4 +1,4 @@
-"""The proxy before engines for prefill and engines for decode."""
+"""Tests the conductor's proxy in front of separate prefill and decode engines."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_request_goes_on_where_an_engine_is_left(
         last = engines["abc".index(answers)].seen[-1][1]
         assert last.get("kv_transfer_params", {}).get("remote_engine_id", "") == prefills
         figures = figures_of(p)
-        assert figures["disaggregated_total"] == len(prefills)  # no prompt is computed twice
+        assert figures["disaggregated_total"] == len(prefills)  # No prompt is prefilled twice.
         assert (figures["retried_total"], figures["wasted_tokens_total"]) == (1, 0)
         conductor = p.fleet._conductor
         await soon(lambda: not any(conductor._coming + conductor._decoding + conductor._contexts))
@@ -129,7 +129,8 @@ def test_a_prefill_engine_of_another_split_feeds_the_decode_engine_that_names_it
     def prepare(engines: list[FakeEngine]) -> None:
         engines[0].announces = {"kv_transfer_params": {"kvstore_namespace": "aa"}}
         engines[1].metrics = engines[2].metrics = 'vllm:kvstore_info{namespace="bb"} 1\n'
-        engines[1].metrics += 'vllm:kvstore_splits_info{namespaces="aa"} 0\n'  # It no longer holds.
+        # A value of 0 marks this metric's labels as outdated.
+        engines[1].metrics += 'vllm:kvstore_splits_info{namespaces="aa"} 0\n'
         engines[2].metrics += 'vllm:kvstore_splits_info{namespaces="cc aa"} 1\n'
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
@@ -165,12 +166,14 @@ def test_a_decode_engine_that_goes_during_the_prefill_gets_no_request(how: str) 
     [
         ("none", [200] * 4, 0),
         ("baseline", [200, 200, 429, 429], 2 * 640),
-        ("early", [200] * 4, 0),  # nothing decodes yet when they come
+        ("early", [200] * 4, 0),  # No request is decoding yet when the burst arrives.
         ("predictive", [200, 200, 429, 429], 0),
     ],
 )
 def test_a_burst_that_decode_cannot_take(admission: str, statuses: list[int], wasted: int) -> None:
-    """Two requests decode within the objective. All four come while prefill is held up."""
+    """Only two requests can decode within the latency target. Four arrive while prefill is
+    blocked.
+    """
     cost = replace(UNKNOWN, step_s=0.0, step_request_s=0.04)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:

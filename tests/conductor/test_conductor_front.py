@@ -1,4 +1,4 @@
-"""The proxy as one engine: models, state, headers, and engines that come and go."""
+"""Tests that the proxy looks like one engine: models, state, headers, and changes of engines."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_response_is_continued_where_it_is_held(forgotten: bool) -> None:
 
         names = [await respond(input=f"{'x' * n} {WORDS}") for n in range(1, 4)]
         assert {name[5] for name in names} == set("abc")
-        if forgotten:  # as after a restart
+        if forgotten:  # Simulate a restart of the conductor.
             proxy._responses.clear()
         for name in names * 2:
             assert (await respond(input="and?", previous_response_id=name))[5] == name[5]

@@ -1,4 +1,4 @@
-"""An engine's health: its states on virtual time, and who is blamed for what behind the proxy."""
+"""Tests engine health states on virtual time, and which failures the proxy blames on an engine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.conductor import endpoint, fleet, health
 from kvstore.conductor.health import BUSY_S, DOWN_S, STRIKES_MAX, TRIAL_S, Event, Health, State
 from kvstore.conductor.serve import Proxy
 
-TRANSCRIPTS = {  # the time, the event if there is one, and the state after it
+TRANSCRIPTS = {  # Each step is (time, event or None, expected state).
     "busy": [(0, Event.NO_ROOM, State.BUSY), (BUSY_S, None, State.HEALTHY)],
     "late": [(0, Event.NO_ANSWER, State.SUSPECT), (0, Event.PROBE_PASSED, State.HEALTHY)],
     "down": [
@@ -86,7 +86,8 @@ def test_a_sleeping_engine_is_passed_over_and_keeps_its_chats(says: str) -> None
         engines[1].gate.clear()
         await probed(p, 1)
         assert [await engine_of(client, url, [n] * 100) for n in range(4)] == ["a"] * 4
-        engines[0].broken = "refuses"  # Its answer is better than a wait without an end.
+        # Returning this engine's error is better than waiting forever for the sleeping engine.
+        engines[0].broken = "refuses"
         assert (await ask(client, url, [9]))[0] == 500
         assert (figures_of(p)["up@1"], engines[1].asked) == (0, 1)
         engines[0].broken = ""
@@ -168,7 +169,11 @@ def test_a_request_at_a_sleeping_engine_moves_when_another_gets_its_adapter() ->
 
 @pytest.mark.parametrize("model", ["m", "only-a"])
 def test_other_routes_leave_a_stalled_engines_trial_to_a_prompt(model: str) -> None:
-    """They show no first token. They go there only if no other engine has their model."""
+    """Routes such as embeddings produce no first token, so they cannot show that an engine
+    recovered.
+
+    They go to a stalled engine only if no other engine has their model.
+    """
     now = [0.0]
 
     async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
@@ -206,7 +211,7 @@ def test_busy_engines_are_passed_over_without_blame(
         assert [engine.asked for engine in engines] == [1, 1, 5]
         engines[2].broken = busy
         assert (await ask(client, url, PROMPT))[0] == int(busy[-3:])
-        engines[0].broken = ""  # It is asked before anybody is turned away.
+        engines[0].broken = ""  # An engine marked busy is still tried before a request is rejected.
         assert await engine_of(client, url, PROMPT) == "a"
         assert [figures_of(p)[f"up@{i}"] for i in range(3)] == [1, 1, 1]
 
@@ -230,7 +235,7 @@ def test_a_conductor_without_descriptors_blames_no_engine(monkeypatch: pytest.Mo
     connect, refusals = TCPConnector.connect, []
 
     async def short(self: TCPConnector, request: Any, *more: Any, **named: Any) -> Any:
-        if "Via" in request.headers:  # It is the conductor's.
+        if "Via" in request.headers:  # Only the conductor's requests have a Via header.
             refusals.append(request.url.path)
             raise OSError(errno.EMFILE, "Too many open files")
         return await connect(self, request, *more, **named)
@@ -253,8 +258,8 @@ def test_a_conductor_without_descriptors_blames_no_engine(monkeypatch: pytest.Mo
 def test_a_conductor_that_stands_still_takes_no_engine_for_late() -> None:
     async def scene() -> bool:
         async def answer() -> None:
-            time.sleep(0.3)  # as when a large body is parsed
-            for _ in range(8):  # Reading an answer takes some turns of the loop.
+            time.sleep(0.3)  # Block the event loop, as parsing a large body would.
+            for _ in range(8):  # Reading a response takes several event loop iterations.
                 await asyncio.sleep(0)
 
         return await endpoint.finishes_within(asyncio.ensure_future(answer()), 0.2)

@@ -1,4 +1,4 @@
-"""The proxy and a master: what it is asked, and what is remembered without it."""
+"""Tests what the proxy looks up at a master, and what it tracks itself without one."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def master(tmp_path: Path) -> Iterator[MasterProcess]:
 
 
 def put_prompt(node: NodeProcess, master: MasterProcess) -> None:
-    """Into one node; the master knows of it afterwards."""
+    """Puts `PROMPT` on one node, and waits until the master has indexed it."""
     with (
         kvstore.connect(node.address, SPEC, timeout_s=10) as store,
         kvstore.connect(master.address, SPEC, timeout_s=10) as cluster,
@@ -47,7 +47,7 @@ def put_prompt(node: NodeProcess, master: MasterProcess) -> None:
 
 
 def beside(*nodes: NodeProcess | None, spec: kvstore.BlockSpec = SPEC, groups: str = "") -> Any:
-    """Makes each engine say that this node is its own; None: that on its host."""
+    """Returns a function that makes each engine report its node, or only its host for None."""
 
     def prepare(engines: list[FakeEngine]) -> None:
         host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -74,7 +74,9 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_master_is_asked_only_what_it_can_know(tmp_path: Path, master: MasterProcess) -> None:
-    """Not of adapters, nor of text that no engine can tokenise: these are remembered."""
+    """The conductor itself tracks LoRA requests and untokenisable text, without asking the
+    master.
+    """
     said: list[str] = []
     with NodeProcess(tmp_path, master=master.address) as node:
         put_prompt(node, master)
@@ -90,7 +92,8 @@ def test_a_master_is_asked_only_what_it_can_know(tmp_path: Path, master: MasterP
             assert await cached(PROMPT, model="") == 640
             assert [await cached(PROMPT, model="my-lora") for _ in range(3)] == [0, 640, 640]
             assert [await cached(PROMPT, cache_salt="s") for _ in range(2)] == [0, 640]
-            assert [await cached([5] * 320) for _ in range(2)] == [0, 320]  # it is in no node
+            # No node holds this prompt, so the hit comes from the conductor's own records.
+            assert [await cached([5] * 320) for _ in range(2)] == [0, 320]
             for engine in engines:
                 engine.broken = "wordless"
             assert [await cached("word " * 200) for _ in range(3)] == [0, 240, 240]
@@ -99,7 +102,7 @@ def test_a_master_is_asked_only_what_it_can_know(tmp_path: Path, master: MasterP
 
 
 def test_a_master_knows_what_no_request_has_told(tmp_path: Path, master: MasterProcess) -> None:
-    """Blocks that others have put, beside one engine; then the master is gone."""
+    """Another client puts blocks on one engine's node. Later the master goes down."""
     said: list[str] = []
     with (
         NodeProcess(tmp_path, master=master.address) as first,
@@ -153,7 +156,7 @@ def test_the_conductor_leaves_a_master_for_the_next(
 def test_the_conductor_leaves_a_master_that_is_cut_off_from_a_node(
     tmp_path: Path, master: MasterProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first master goes on answering, but no longer hears what the node stores."""
+    """The first master keeps answering, but no longer receives the node's reports."""
     monkeypatch.setattr(holders, "COMPARE_S", 0.05)
     (tmp_path / "first").mkdir()
     first, said = MasterProcess(tmp_path / "first", "--suspect-s", "1"), list[str]()
@@ -173,7 +176,8 @@ def test_the_conductor_leaves_a_master_that_is_cut_off_from_a_node(
             NodeProcess(tmp_path, master=f"{relay.address},{master.address}")
         )
         until(lambda: node.log().count("joined") == 2)
-        with kvstore.connect(master.address, SPEC, timeout_s=10) as store:  # It learns the spec.
+        # Connecting registers the spec with the master.
+        with kvstore.connect(master.address, SPEC, timeout_s=10) as store:
             assert store.put(store.keys([1] * 16), [bytes(SPEC.block_bytes or 0)]).ok
         both = f"{first.addresses[1]},{master.addresses[1]}"
         log = run(test, said, count=1, prepare=beside(node), master=both)

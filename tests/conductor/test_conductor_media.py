@@ -1,4 +1,4 @@
-"""Prompts with pictures, sounds and files, and the bounds on prompts."""
+"""Tests prompts with images, audio and files, and the limits on prompt size."""
 
 from __future__ import annotations
 

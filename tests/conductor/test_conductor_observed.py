@@ -1,4 +1,4 @@
-"""What the conductor makes of real engines, on virtual time: their queues and times."""
+"""Tests how the conductor estimates engines' queues and latencies, on virtual time."""
 
 import random
 import statistics
@@ -23,8 +23,11 @@ def flight_of(learner: Learner, now: float, tokens: int = 100, cached: int = 0) 
 
 
 def errors_of(learner: Learner, truth: CostModel, count: int, batch: int, seed: int) -> list[float]:
-    """Of each predicted TTFT. The engine is busy 70% of the time, computes up to `batch` prompts in
-    a step, varies by a tenth, and takes ten times as long for its first step."""
+    """Returns the error of each TTFT prediction for a simulated engine.
+
+    The engine is busy 70% of the time and computes up to `batch` prompts per step. Step times vary
+    by 10%, and the first step takes ten times as long.
+    """
     rng, queue, errors = random.Random(seed), Queue(), []
     waiting: list[tuple[Flight, float]] = []
     computing: list[tuple[Flight, float]] = []
@@ -72,7 +75,7 @@ def test_it_follows_engines_that_change() -> None:
 
 def test_a_hit_is_worth_something_whatever_was_observed() -> None:
     learner, queue = Learner(None), Queue()
-    for number in range(40):  # hits even take longer
+    for number in range(40):  # In these samples, cache hits take longer than misses.
         queue.add(flight := flight_of(learner, number, 1000, 900 * (number % 2)))
         queue.first_token(number + 0.1 + 0.1 * (number % 2), flight)
         queue.ended(number + 0.5, flight)
@@ -118,7 +121,8 @@ def test_real_engines_are_judged_by_what_they_hold_and_how_busy_they_are() -> No
     first = conductor.arrive(0.0, 1600, keys, replace(idle, held={0: 50}))
     assert (first.route.instance, first.decode, first.split) == (0, 0, False)
     shared = conductor.arrive(0.0, 1600, keys, replace(idle, held={0: 100, 2: 100}))
-    assert shared.route.instance == 0  # both have it in their node, and this one has computed it
+    # Both engines' nodes hold the prompt, so the engine that computed it wins.
+    assert shared.route.instance == 0
     busy = conductor.arrive(0.0, 1600, keys, replace(idle, queues_s={0: 9.0, 2: 0.0}))
     assert (busy.route.instance, busy.route.source, busy.route.copied_blocks) == (2, 0, 100)
     far = conductor.arrive(0.0, 1600, [-1], replace(idle, stored=80))

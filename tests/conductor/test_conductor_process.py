@@ -1,4 +1,4 @@
-"""`kvstore conductor serve` as a process: what it says, how it ends, what it refuses."""
+"""Tests the `kvstore conductor serve` process: its log, its shutdown and its argument checks."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ WAIT_S = 60.0
 
 
 class Conductor:
-    """The process, before one engine. `lines`: of its log, as far as they were waited for."""
+    """A conductor process in front of one engine. `lines` holds the log lines read so far."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.lines: list[str] = []
 
     async def says(self, text: str) -> str:
-        """The next line that has it."""
+        """Returns the next log line that contains `text`."""
         assert self.process.stderr is not None
         while True:
             line = (await asyncio.wait_for(self.process.stderr.readline(), WAIT_S)).decode()
@@ -73,7 +73,7 @@ def run(test: Test, *arguments: str) -> None:
 
 
 async def answer_begun(client: ClientSession, url: str, engine: FakeEngine) -> asyncio.Task[str]:
-    """One whose first token has come, and whose rest waits at the engine's gate."""
+    """Starts a streaming request and waits for its first token. `engine.gate` blocks the rest."""
     first = asyncio.Event()
 
     async def read() -> str:
@@ -114,7 +114,7 @@ def test_answers_that_are_cut_are_counted(end: str) -> None:
         if end == "a second signal":
             await found.says("waiting for 1 answer;")
             found.process.send_signal(signal.SIGINT)
-        with pytest.raises(ClientError):  # it sees that this was not all
+        with pytest.raises(ClientError):  # The client can tell that the response was truncated.
             await answer
         await found.says("stopped answers_cut=1")
         assert await found.process.wait() == 0

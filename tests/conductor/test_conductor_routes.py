@@ -1,4 +1,4 @@
-"""Which engines each route reaches, and the usage of a disaggregated request."""
+"""Tests which engines each HTTP route reaches, and the `usage` field of disaggregated requests."""
 
 from __future__ import annotations
 
@@ -118,7 +118,8 @@ def test_usage_has_the_prefill_engines_counts_however_the_answer_is_cut(
     rewriter, text = UsageRewriter(usage(32, 64, 1), streamed=streamed), answer(usage(32, 0))
     sent = [rewriter.feed(text[at : at + step]) for at in range(0, len(text), step)]
     assert b"".join(sent) + (rest := rewriter.feed(b"")) == answer(usage(32, 64))
-    assert bool(rest) != streamed  # No whole line of a stream is held back.
+    # In a streamed response, the rewriter never holds back a complete line.
+    assert bool(rest) != streamed
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -1,10 +1,10 @@
-"""2,000 requests through the proxy, with engine faults, bad requests and large media from a seed.
+"""Sends 2,000 seeded requests through the proxy, with engine faults, bad requests and large media.
 
-No good request may fail, since a healthy engine with room is always left. A chat's turn must go
-to the engine of its last turn, unless that engine has a fault or has restarted.
+No valid request may fail, since one healthy engine always has room. A chat must stay on its engine,
+unless that engine has a fault or has restarted.
 
-The proxy runs on a virtual clock, and probes only when the test or a failure asks for it. It is
-not told when a fault begins. When one ends, it gets the time to notice.
+The proxy runs on a virtual clock, and probes only when the test or a failure triggers it. It is not
+notified when a fault begins. When one ends, it is given time to notice.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvstore.conductor.serve import Proxy
 
 REQUESTS = 2000
 PATHS = ("/v1/chat/completions", "/v1/messages", "/v1/responses")
-# Two failures of these kinds end a request by design, so one engine at a time has one.
+# The proxy gives up after two such failures, so only one engine at a time may have one.
 CRASHES = ("refuses", "regrets", "cuts")
 FAULTS = (*CRASHES, "429", "503", "regrets 503", "sleeps", "unreachable", "restarts")
 BAD_REQUESTS = ("refuses", "regrets", "cuts", "400", "no JSON")
@@ -40,16 +40,16 @@ SLEEP_SIGNS = ("metrics", "is_sleeping", "is_paused", "metrics")
 class Chat:
     path: str
     turns: list[dict[str, Any]] = field(default_factory=list)
-    engine: str = ""  # of its last turn
+    engine: str = ""  # This engine served the chat's last turn.
 
 
 class Scene:
     def __init__(self, seed: int) -> None:
         self.random, self.now = random.Random(seed), 0.0
-        self.faults: dict[str, str] = {}  # by the engines' names
+        self.faults: dict[str, str] = {}  # Maps an engine's name to its current fault.
         self.chats = [Chat(self.random.choice(PATHS)) for _ in range(12)]
         self.counts = Counter[str]()
-        self.said: list[str] = []  # the decisions
+        self.said: list[str] = []  # Collects the proxy's routing decisions.
 
     async def play(
         self, client: ClientSession, url: str, engines: list[FakeEngine], proxy: Proxy
@@ -95,7 +95,7 @@ class Scene:
         await probed(self.proxy, number)
 
     async def post(self, path: str, body: bytes) -> tuple[int, str]:
-        """A request that comes to a sleeping engine waits for that engine's next probe."""
+        """Posts a request. If it reaches a sleeping engine, that engine is probed to unblock it."""
         for engine, seen in zip(self.engines, self.proxy.fleet.engines, strict=True):
             engine.on_wait = seen.suspected.set
         async with self.client.post(self.url + path, data=io.BytesIO(body)) as answer:
@@ -108,7 +108,7 @@ class Scene:
         text = json.dumps(body).encode()
         status, _ = await self.post("/v1/completions", text[:-1] if effect == "no JSON" else text)
         assert status >= 400
-        if effect == "cuts":  # The engines that it has reached are suspect until their probes.
+        if effect == "cuts":  # Engines that cut off the request stay suspect until they are probed.
             watched = self.proxy.fleet
             await soon(lambda: State.SUSPECT not in map(watched.state, watched.engines))
 
@@ -167,4 +167,5 @@ def test_no_request_is_refused_while_an_engine_has_room_and_chats_keep_theirs(
     )
     print(sorted(scene.counts.items()))
     assert scene.counts["kept"] > REQUESTS // 2
-    assert len(scene.counts) == len(FAULTS) + len(BAD_REQUESTS) + 4  # Each kind was drawn.
+    # Every kind of fault and bad request occurred at least once.
+    assert len(scene.counts) == len(FAULTS) + len(BAD_REQUESTS) + 4

@@ -1,4 +1,4 @@
-"""The proxy before engines that are real HTTP servers of their own, made to fail on the way."""
+"""Tests the proxy in front of fake engines, which are real HTTP servers with injected failures."""
 
 from __future__ import annotations
 
@@ -103,12 +103,13 @@ def test_a_request_that_engines_die_of_does_not_take_them_all(what: str) -> None
         assert "2 engines, one after the other, failed" in error["message"]
         assert sum(engine.asked for engine in engines) == 2
         figures = figures_of(p)
-        assert figures["retried_total"] == (what != "text")  # that one was never sent
+        # The text prompt fails during tokenisation, before there is a request to retry.
+        assert figures["retried_total"] == (what != "text")
         assert sum(figures[f"failed_total@{i}"] for i in range(3)) == 2
 
     log = run(test, count=3)
     assert log.count("request given up") == 1
-    assert "engine is away" not in log  # Their probes pass.
+    assert "engine is away" not in log  # The engines still pass their health probes.
 
 
 def test_what_an_engine_says_of_its_end_is_passed_on_once() -> None:
@@ -130,7 +131,7 @@ def test_what_an_engine_says_of_its_end_is_passed_on_once() -> None:
 def test_engines_that_refuse_everything_hide_no_healthy_one(
     monkeypatch: pytest.MonkeyPatch, broken: str, path: str
 ) -> None:
-    """They say that they are well. One request is lost: it may be its own fault."""
+    """The failing engines pass their health checks. One request fails, as it might be the cause."""
     monkeypatch.setattr(health, "DOWN_S", 3600.0)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
@@ -151,7 +152,8 @@ def test_engines_that_a_request_never_reached_do_not_count(monkeypatch: pytest.M
     async def unseen(*_: object) -> None:
         await asyncio.sleep(3600)
 
-    monkeypatch.setattr(endpoint.Endpoint, "probe", unseen)  # that they are away
+    # Block the probes, so that the proxy does not learn that the engines are down.
+    monkeypatch.setattr(endpoint.Endpoint, "probe", unseen)
 
     async def test(client: ClientSession, url: str, _: list[FakeEngine], p: Proxy) -> None:
         assert await ask(client, url, PROMPT, model="") == (200, "data: a\n\n" * 3)
@@ -179,7 +181,8 @@ def test_engines_that_go_and_come_are_named_once(monkeypatch: pytest.MonkeyPatch
         await until(0)
         for engine in engines:
             engine.gate.set()
-        assert [status for status, _ in await asyncio.gather(*asked)] == [200, 200]  # not cut
+        # The requests in flight are not cut off.
+        assert [status for status, _ in await asyncio.gather(*asked)] == [200, 200]
         for number in range(5):
             assert (await ask(client, url, [number]))[1].startswith("data: b")
         engines[0].broken = ""
@@ -189,7 +192,7 @@ def test_engines_that_go_and_come_are_named_once(monkeypatch: pytest.MonkeyPatch
         assert [figures[f"up@{i}"] for i in range(3)] == [0, 1, 1]
 
     lines = [line.partition(" engine=")[0] for line in run(test, dead=1).splitlines()]
-    lines = [line.partition(" ")[2] for line in lines]  # without the time
+    lines = [line.partition(" ")[2] for line in lines]  # Strip the timestamps.
     away, back = "kvstore conductor: warning: engine is away", "kvstore conductor: engine is back"
     assert lines == [away, away, back]
 
@@ -277,7 +280,8 @@ def test_who_takes_nothing_of_an_answer_is_let_go(monkeypatch: pytest.MonkeyPatc
             while figures_of(p)["running@0"] != running:
                 await asyncio.sleep(0.01)
 
-        engines[0].name = "a" * 100_000  # more than all buffers on the way take
+        # The long name makes the response overflow every buffer on its way to the client.
+        engines[0].name = "a" * 100_000
         body = json.dumps({"prompt": PROMPT, "max_tokens": 100_000, "stream": True}).encode()
         address = urlsplit(url)
         _, writer = await asyncio.open_connection(address.hostname, address.port)
@@ -303,7 +307,8 @@ def test_long_requests_are_not_tokenised(monkeypatch: pytest.MonkeyPatch) -> Non
 
     run(test, said, count=1, body_max=10_000)
     assert "100 tokens" in said[0]
-    assert "250 tokens" in said[-1]  # one for four of the first 1,000 bytes
+    # The estimate is one token per four bytes, over the first 1,000 bytes.
+    assert "250 tokens" in said[-1]
 
 
 @pytest.mark.parametrize(
@@ -326,7 +331,7 @@ def test_who_would_wait_too_long_is_refused_with_a_hint() -> None:
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], _: Proxy) -> None:
         for engine in engines:
             engine.gate.clear()
-        body = {"model": "m", "prompt": [7] * 30_000}  # 4 seconds
+        body = {"model": "m", "prompt": [7] * 30_000}  # This prefill is estimated at 4 s.
         first = [
             asyncio.create_task(ask(client, url, [number] * 30_000, stream=True))
             for number in range(2)

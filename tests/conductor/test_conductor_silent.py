@@ -1,4 +1,4 @@
-"""The proxy before engines that keep silent: altogether, or only where it matters."""
+"""Tests the proxy in front of engines that stop responding, entirely or only on some routes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from kvstore.conductor.serve import Proxy
 
 
 def test_an_engine_that_freezes_holds_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither who has a part of his answer, nor who asks for something else."""
+    """A frozen engine must block neither a partly streamed response nor requests on other
+    routes.
+    """
     monkeypatch.setattr(fleet, "WATCH_S", 0.1)
     monkeypatch.setattr(endpoint, "SILENCE_S", 0.3)
 
@@ -38,7 +40,7 @@ def test_an_engine_that_freezes_holds_nobody(monkeypatch: pytest.MonkeyPatch) ->
 def test_sglang_does_not_hang_while_its_health_waits_for_a_prefill(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It does once its other pages are silent too."""
+    """The engine counts as hung only once its other endpoints stop responding too."""
     monkeypatch.setattr(fleet, "WATCH_S", 0.1)
     monkeypatch.setattr(endpoint, "SILENCE_S", 0.3)
 
@@ -58,7 +60,8 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     tokenize = endpoint.Endpoint.tokenize
-    tried: list[str] = []  # counted here: the limit may pass before the engine hears of it
+    # Count attempts in the proxy, because they may time out before they reach the engine.
+    tried: list[str] = []
 
     async def impatient(self: endpoint.Endpoint, asked: Any, *_: Any) -> list[int] | None:
         tried.append(self._url)
@@ -85,7 +88,7 @@ def test_an_engine_that_does_not_tokenise_in_time_gets_no_request(
 
 @pytest.mark.parametrize("alive", [True, False])
 def test_an_engine_that_still_answers_does_not_hang(alive: bool) -> None:
-    """Its health is asked for in vain, and meanwhile a token comes, or none."""
+    """The health probe gets no answer. If `alive`, a token arrives while the probe waits."""
 
     class Answer:
         closed = False
@@ -114,7 +117,7 @@ def test_an_engine_that_still_answers_does_not_hang(alive: bool) -> None:
 
 
 def test_an_engine_that_gives_no_token_is_named_once_and_left_out() -> None:
-    """All else it answers; its clients leave, one after the other."""
+    """The engine answers everything except prompts, so its clients disconnect one by one."""
     timeless = replace(A800_LLAMA_70B, prefill_s=0, prefill_token_s=0, prefill_pair_s=0, step_s=0)
 
     async def test(client: ClientSession, url: str, engines: list[FakeEngine], p: Proxy) -> None:
@@ -125,7 +128,7 @@ def test_an_engine_that_gives_no_token_is_named_once_and_left_out() -> None:
             while not asked.done() and frozen.served == frozen.left:
                 await asyncio.sleep(0.01)
             if not asked.done():
-                # The cost is learned from the other engine, and leaving early does not count.
+                # Wait until the token is overdue, as an earlier disconnect blames no engine.
                 due_s = max(f.due_s for each in p.fleet.engines for f in each.queue.flights)
                 await soon(lambda due_s=due_s: time.monotonic() >= due_s)
                 asked.cancel()
@@ -135,7 +138,7 @@ def test_an_engine_that_gives_no_token_is_named_once_and_left_out() -> None:
         figures = figures_of(p)
         assert [figures[name] for name in ("abandoned_total", "up@0", "up@1")] == [3, 0, 1]
         frozen.gate.set()
-        well.broken = "refuses"  # so that the other one is asked
+        well.broken = "refuses"  # Force the proxy to try the formerly frozen engine.
         assert (await ask(client, url, PROMPT))[0] == 200
         assert figures_of(p)["up@0"] == 1
 
@@ -163,7 +166,7 @@ def test_an_engine_that_takes_its_time_is_avoided_before_it_counts_as_away(
 def test_clients_that_leave_a_whole_answer_in_the_making_blame_no_engine(
     monkeypatch: pytest.MonkeyPatch, max_tokens: int | None
 ) -> None:
-    """The answer is long, or the engine counts tokens meanwhile."""
+    """The wait is excused because the response is long or the engine's token counter advances."""
     monkeypatch.setattr(fleet, "WATCH_S", 0.01)
     quick = replace(A800_LLAMA_70B, prefill_s=0, prefill_token_s=0, step_s=0.001, step_request_s=0)
 

@@ -1,4 +1,4 @@
-"""Policies replayed on chains alone, against the node, the papers' numbers and brute force."""
+"""Compares simulated eviction policies with a real node, published results and brute force."""
 
 import random
 import time
@@ -14,7 +14,7 @@ from kvstore.replay.replay import ReplayOptions, replay
 from kvstore.replay.workload import Request, make_trace, read_trace, summarize
 from kvstore.sim.cache import ALL_POLICIES, POLICIES, make_cache, replay_cache
 
-# Block hit ratios with 10,000 and 1,000 blocks of memory: paper.md's second section.
+# These are the reference block hit ratios at capacities of 10,000 and 1,000 blocks.
 RECORDED = {
     ("conversation_trace", "lru_plain"): (0.211, 0.044),
     ("conversation_trace", "lfu_plain"): (0.132, 0.048),
@@ -50,7 +50,8 @@ def test_a_cache_holds_what_it_did_not_evict_and_never_too_much(policy: str) -> 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("policy", ["lru", "2q", "lfu"])  # bench/eviction.py times "adaptive".
+# The adaptive policy is timed by bench/eviction.py instead.
+@pytest.mark.parametrize("policy", ["lru", "2q", "lfu"])
 def test_a_victim_among_ten_million_takes_under_a_microsecond(policy: str) -> None:
     held, more, batch = 10_000_000, 1_000_000, 10_000
     cache = _core.PolicyCache(policy, held)
@@ -85,7 +86,7 @@ def test_no_policy_beats_the_optimum_and_no_choice_of_victims_does() -> None:
 
 
 def best_hits(keys: list[int], capacity: int) -> int:
-    """By trying every victim at every miss."""
+    """Returns the optimal number of hits, found by trying every victim at every miss."""
     best = 0
     for choices in product(range(capacity), repeat=len(keys)):
         held, hits = list[int](), 0
@@ -113,7 +114,8 @@ def test_recorded_traces_hit_as_in_the_paper_study(
 
 
 def test_a_store_knows_the_policies_of_its_core() -> None:
-    assert {*config.POLICIES, "length_aware"} == {*_core.POLICIES}  # It needs a large reserve.
+    # Stores do not offer "length_aware", because it needs a large free-space reserve.
+    assert {*config.POLICIES, "length_aware"} == {*_core.POLICIES}
     with pytest.raises(InvalidArgument, match="policy='fifo'; use one of lru, 2q"):
         kvstore.open(kvstore.BlockSpec("any", block_bytes=None), policy="fifo")
 

@@ -1,5 +1,7 @@
-"""The simulated cluster: nobody lost, time runs on, and engines that jump agree with engines that
-take one step after the other."""
+"""Tests the cluster simulator: no request is lost, and time never runs backwards.
+
+Engines that skip over many steps at once must agree with a step-by-step reference.
+"""
 
 import math
 import random
@@ -29,7 +31,7 @@ def busy_trace(seed: int) -> list[Served]:
 
 
 def check_run(run: Run) -> None:
-    """Each request was refused or served, once, and its times are in order."""
+    """Asserts that each request was served or refused exactly once, with ordered timestamps."""
     assert [each.number for each in run.served] == list(range(400))
     for each in run.served:
         if each.refused is None:
@@ -66,9 +68,12 @@ def test_the_same_seed_makes_the_same_decisions() -> None:
 
 
 def by_single_steps(requests: list[Served], *, computes: bool) -> None:
-    """An engine that takes each step by itself; `computes`: prompts too, else they are done."""
+    """Simulates an engine one step at a time. With `computes`, it runs prefill as well as
+    decode.
+    """
     now, coming = 0.0, list(requests)
-    running: list[tuple[Served, list[float]]] = []  # with the times of its tokens
+    # Each entry is a running request and the times of its tokens.
+    running: list[tuple[Served, list[float]]] = []
     while coming or running:
         if coming and coming[0].arrived_s <= now:
             request = coming.pop(0)
@@ -121,7 +126,7 @@ def test_an_engine_that_jumps_agrees_with_one_that_steps(computes: bool) -> None
 
 
 def test_copied_blocks_wait_until_they_are_computed() -> None:
-    """Two prompts alike at once: the second gets what the first computes."""
+    """Two identical prompts arrive together, and the second reuses the first one's KV."""
     first, second = (Served(number, 0.0, 51_200, 2, tuple(range(100))) for number in range(2))
     run = serve([first, second], OPTIONS)
     assert run.copied_blocks == 100

@@ -1,4 +1,4 @@
-"""Emulated engines in processes, with real nodes, beside the simulator."""
+"""Compares the simulator with emulated engine processes that use real nodes."""
 
 from collections import defaultdict
 from dataclasses import replace
@@ -26,7 +26,7 @@ def test_blocks_move_between_real_nodes_and_each_request_is_served() -> None:
 
 @pytest.mark.long
 def test_the_simulator_says_what_real_processes_do() -> None:
-    """Times of a busy machine mean nothing, so this stands apart."""
+    """This test runs separately, because timings on a busy machine are meaningless."""
     runs = defaultdict(list)
     for each in compare(LiveOptions(seeds=3)):
         runs[each.router].append(each)

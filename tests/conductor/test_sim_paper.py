@@ -1,4 +1,4 @@
-"""Experiments as files, their checks, and the report that never drops one."""
+"""Tests the simulator's experiment files, and that the report includes every check's result."""
 
 import json
 from dataclasses import replace
@@ -67,14 +67,15 @@ def test_an_experiment_is_run_and_what_fails_is_reported(small: Path) -> None:
     outcomes, figures = run_experiment(experiment, Traces(small), lambda: seeds.append(None))
     assert len(seeds) == 2
     assert [outcome.holds for outcome in outcomes] == [True, False]
-    assert outcomes[0].spread > 0  # the random router's
+    assert outcomes[0].spread > 0  # Only the random router's result varies with the seed.
     assert outcomes[1].spread == 0
     report = write_report(small, [(experiment, outcomes, figures)]).read_text()
     assert "Of 2 checks: 0 reproduced, 1 with only the direction right, 1 failed" in report
     assert "| never | 1.00 |" in report
     assert "FAILED |" in report
     picture = ET.parse(small / "paper" / "small.svg")
-    assert len(picture.findall("{http://www.w3.org/2000/svg}rect")) == 5  # ground, two pairs
+    # The chart has a background and two pairs of bars.
+    assert len(picture.findall("{http://www.w3.org/2000/svg}rect")) == 5
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
@@ -102,7 +103,8 @@ def test_the_command_says_what_its_rows_rest_on(small: Path) -> None:
     ]
     told = CliRunner().invoke(app, command, env={"COLUMNS": "200"})
     assert told.exit_code == 0
-    assert told.stdout.count("│ stand-in trace, cost model") == 2  # rows
+    # Both table rows name their inputs.
+    assert told.stdout.count("│ stand-in trace, cost model") == 2
     assert "A small one." in told.stdout
     assert "\nstand-in trace: recorded chats" in told.stdout
     assert "\ncost model: times are computed" in told.stdout

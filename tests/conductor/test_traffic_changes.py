@@ -1,4 +1,4 @@
-"""After any change of traffic, the default policy is soon no worse than LRU, in the simulator."""
+"""Tests in simulation that the default policy soon matches LRU after any change of workload."""
 
 import itertools
 import random
@@ -10,11 +10,13 @@ from kvstore.replay.workload import read_trace
 from kvstore.sim.cache import make_cache
 
 TRACES = ("agent", "conversation", "synthetic")
-FILLS = 16  # Each traffic asks for so many times the capacity.
+FILLS = 16  # Each workload requests this many times the cache's capacity.
 
 
 def documents(blocks, length, rng=None):
-    """So many blocks of documents are asked for in turn, or in a new order each round."""
+    """Yields requests that cycle over documents of `length` blocks, reshuffled each round
+    if `rng`.
+    """
     order = list(range(blocks // length))
     for turn in itertools.count():
         if rng and turn % len(order) == 0:
@@ -44,7 +46,7 @@ def first_of(requests, blocks):
 
 
 def later_hit_ratio(policy, capacity, first, second):
-    """Of the second traffic, once it has asked for twice the capacity."""
+    """Returns the second workload's hit ratio, after a warm-up of twice the capacity."""
     cache, asked, counted, hits = make_cache(policy, capacity, []), 0, 0, 0
     for time_ms, ids in first:
         cache.use(ids, time_ms)
@@ -63,7 +65,7 @@ def later_hit_ratio(policy, capacity, first, second):
 def test_the_default_is_never_far_behind_lru(trace_dir, capacity):
     traces = {name: read_trace(trace_dir / f"{name}_trace.jsonl.gz") for name in TRACES}
     kinds = traffic(capacity, traces)
-    # What LRU has of the first traffic is gone before it could matter.
+    # LRU's result does not depend on the first workload, which the warm-up evicts.
     by_lru = {name: later_hit_ratio("lru", capacity, [(0, [0])], kinds[name]) for name in kinds}
     gains = {
         (first, second): later_hit_ratio(NODE_POLICY, capacity, kinds[first], kinds[second])
