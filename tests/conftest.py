@@ -1,8 +1,8 @@
-"""What holds for every test: where the traces are, and that no test can hang the run.
+"""Shared fixtures and hooks: the location of traces, and protection against hanging tests.
 
-A test that overruns `timeout` (pyproject.toml) fails by pytest-timeout and the run goes on. Where
-the interpreter itself is stuck, as under a native call that keeps its lock, faulthandler's own
-thread prints all stacks and ends the run: a hang is never silent.
+pytest-timeout fails a test that exceeds `timeout` (pyproject.toml), and the run continues. If the
+interpreter itself is stuck, for example in a native call that holds the GIL, faulthandler prints
+all stacks and ends the run.
 """
 
 import faulthandler
@@ -19,10 +19,11 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-WORKERS_MAX = 4  # each may take some GiB
+WORKERS_MAX = 4  # Each pytest worker may use several GiB.
 TIMEOUT_LONG_S = 3600
 MATCH_TIMEOUT_S = 2
-STUCK_AFTER_TIMEOUT_S = 60  # pytest-timeout has had its chance by then
+# faulthandler ends the run this long after pytest-timeout should have fired.
+STUCK_AFTER_TIMEOUT_S = 60
 
 STDERR = pytest.StashKey[int]()
 
@@ -34,21 +35,24 @@ settings.load_profile("pinned")
 
 
 def is_plain(config: pytest.Config) -> bool:
-    """No test was chosen by its file, name or marker."""
+    """Returns whether the run selects no tests by file, name or marker."""
     option = config.option
     return not (option.file_or_dir or option.keyword) and option.markexpr == "not long"
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """The whole suite runs side by side; chosen tests and long ones have the machine alone."""
+    """Runs the whole suite in parallel, but selected tests and long tests serially."""
     if not is_plain(config):
         return 0
-    return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)  # one of them mostly waits
+    # Use one more worker than CPUs, because at any time one is usually waiting.
+    return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # else they spin in each new process
-    config.stash[STDERR] = os.dup(2)  # while a test runs, 2 itself is captured
+    # OpenBLAS threads would otherwise spin in every new process.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # Keep the real stderr, because pytest captures descriptor 2 during tests.
+    config.stash[STDERR] = os.dup(2)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
@@ -66,7 +70,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(TIMEOUT_LONG_S))
         if item.get_closest_marker("trace"):
-            item.user_properties.append(("marker", "trace"))  # a report tells which were skipped
+            # The property lets the test report identify skipped trace tests.
+            item.user_properties.append(("marker", "trace"))
             if "KVSTORE_TRACES" not in os.environ:
                 reason = "KVSTORE_TRACES does not name a folder of traces"
                 item.add_marker(pytest.mark.skip(reason=reason))
@@ -96,13 +101,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.fixture
 def trace_dir() -> Path:
-    """The folder of recorded traces; tests that ask for it carry the marker `trace`."""
+    """Returns the folder of recorded traces; tests that ask for it carry the marker `trace`."""
     return Path(os.environ["KVSTORE_TRACES"])
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """Nodes that the tests of a module share (tests/support/ways.py)."""
+    """Yields nodes that the tests of a module share (tests/support/ways.py)."""
     from ways import Nodes
 
     shared = Nodes(tmp_path_factory.mktemp("nodes"))
@@ -114,7 +119,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 def way(
     request: pytest.FixtureRequest, nodes: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Any:
-    """The way to a store that the test is run for: its name is the parameter."""
+    """Provides access to stores over the transport that the test's parameter names."""
     from ways import Way, has_ipv6, missing_ucx
 
     if request.param == "tcp6" and not has_ipv6():
@@ -128,7 +133,7 @@ def way(
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """A shell starts its background jobs with SIGINT ignored, and children would inherit that."""
+    """Enables SIGINT, which shells ignore in background jobs and thus in their children."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -136,7 +141,7 @@ def interruptible() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _away_from_the_source_tree(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A fresh interpreter started here would import the source folder, which has no extension."""
+    """Leaves the source tree, where subprocesses would import kvstore without its C++ extension."""
     here = Path.cwd()
     os.chdir(tmp_path_factory.mktemp("cwd"))
     yield
@@ -154,7 +159,7 @@ def _patient_daemons() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _patient_matches() -> Iterator[None]:
-    """On a busy machine a match's default timeout passes by chance. `deadline` tests keep it."""
+    """Raises the match timeout, which a busy machine can exceed, except in `deadline` tests."""
     import kvstore
 
     connect = kvstore.connect
@@ -172,7 +177,9 @@ def _patient_matches() -> Iterator[None]:
 
 @pytest.fixture
 def set_timing() -> Iterator[Callable[..., None]]:
-    """`set_timing(settling=0)` holds for the rest of the test, and the daemons that it starts."""
+    """Overrides timings, as in `set_timing(settling=0)`, for this test and the daemons it
+    starts.
+    """
     from timing import timing
 
     with ExitStack() as stack:
