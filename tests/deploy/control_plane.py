@@ -1,8 +1,8 @@
-"""Kubernetes' API server and controllers on loopback. They admit and create pods, which stay
-pending, since there is no kubelet.
+"""Runs the Kubernetes API server and controllers on loopback.
 
-KVSTORE_KUBERNETES names a conda environment with kubernetes-server, kubernetes-client,
-kubernetes-helm and etcd. A test that lacks one of their programs fails.
+They admit and create pods, which stay pending because there is no kubelet. KVSTORE_KUBERNETES names
+a conda environment with kubernetes-server, kubernetes-client, kubernetes-helm and etcd. A test
+fails if one of these programs is missing.
 """
 
 import json
@@ -32,7 +32,7 @@ def tool(name: str) -> Path:
 
 
 class ControlPlane:
-    """Its clients always get the file of this API server, never the user's own."""
+    """Runs kubectl and Helm with the test's kubeconfig, never with the user's own."""
 
     def __init__(self, kubeconfig: Path) -> None:
         self._kubeconfig = kubeconfig
@@ -61,7 +61,8 @@ class ControlPlane:
             helm = thread.submit(self.run, "helm", *words, "-n", namespace, text=text)
             while not wait([helm], timeout=1).done:
                 for pod in self.get("pods", namespace):
-                    if pod["status"]["phase"] == "Pending":  # It may be gone again by now.
+                    if pod["status"]["phase"] == "Pending":
+                        # The patch may fail, because the pod may have been deleted by now.
                         name = pod["metadata"]["name"]
                         self.attempt("kubectl", "patch", "pod", name, "-n", namespace, *patch)
             helm.result()

@@ -1,8 +1,8 @@
-"""A fake of the host that runs pods: it starts their programs, and an engine's client uses them.
+"""A fake Kubernetes host, which starts the pods' programs and runs a client against them.
 
-The host is a network and a mount namespace with only a loopback NIC, so the pods' names, paths and
-ports are free. Each pod has a mount namespace in which it sees only its own volumes. There are no
-images, limits or users; the sizes, which pods give as variables, are made small.
+The host has its own network and mount namespaces, with only a loopback NIC, so names, paths and
+ports cannot clash. Each pod sees only its own volumes. There are no images, limits or users, and
+the sizes in the pods' environment variables are scaled down.
 """
 
 import json
@@ -25,7 +25,7 @@ from nodes import until
 
 import kvstore
 
-Object = dict[str, Any]  # of Kubernetes
+Object = dict[str, Any]  # Kubernetes objects are handled as parsed JSON.
 
 SMALL = {"KVSTORE_DRAM": "16MiB", "KVSTORE_SSD_CAPACITY": "16MiB"}
 FIELDS = {"status.hostIP": "127.0.0.9"}
@@ -33,7 +33,7 @@ HOSTS = """127.0.0.1 localhost etcd etcd.example master-1.example kvstore-engine
 127.0.0.2 kvstore-master master-2.example
 127.0.0.3 kvstore-master master-3.example
 """
-AT_WORK = {  # What a daemon's metrics say once it is.
+AT_WORK = {  # Each daemon's metrics contain this line once it is operational.
     "master": "kvstore_master_leads 1",
     "node": "kvstore_node_ssd_on 1",
     "conductor": "kvstore_conductor_engine_up{",
@@ -42,7 +42,9 @@ START_S = 60
 
 
 def certificate(folder: Path) -> dict[str, str]:
-    """A secret's files. The certificate signs itself, and is good for etcd and for the masters."""
+    """Returns the files of a TLS secret, with a self-signed certificate for etcd and the
+    masters.
+    """
     words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test"
     words += " -addext subjectAltName=DNS:kvstore-master,DNS:etcd,IP:127.0.0.1"
     words += " -keyout tls.key -out tls.crt"
@@ -54,10 +56,10 @@ def certificate(folder: Path) -> dict[str, str]:
 def run_pods(
     folder: Path, pods: Sequence[Object], secrets: dict[str, dict[str, str]], etcd: str = ""
 ) -> Object:
-    """Runs the pods' specs, beside an etcd with these flags if there are any, until all pass their
-    probes. Then a client puts and gets a block in place of the container `vllm`.
+    """Runs the pods until their probes pass, then puts and gets a block from the `vllm` pod.
 
-    It returns the client's `transport` and `ssd_disks`, and by container the `metrics` and `logs`.
+    If `etcd` is not empty, an etcd runs with those flags. Returns the client's `transport` and
+    `ssd_disks`, and each container's `metrics` and `logs`.
     """
     plan = {"pods": pods, "secrets": secrets, "etcd": etcd}
     (folder / "plan.json").write_text(json.dumps(plan))
@@ -70,7 +72,7 @@ def run_pods(
 
 
 def _in_pod(pod: Object, secrets: dict[str, dict[str, str]], command: list[str]) -> list[str]:
-    """The command, behind the mounts of the pod's volumes."""
+    """Wraps `command` in a script that first mounts the pod's volumes."""
     [container] = pod["containers"]
     volumes = {volume["name"]: volume for volume in pod.get("volumes", [])}
     lines = ["set -e"]
@@ -169,7 +171,8 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
                 command = _command(daemons[name])
                 start(name, _in_pod(named[name], secrets, command), _variables(daemons[name]))
             until(lambda names=names: all(map(ready, names)), START_S)
-        until(lambda: systemd.ready == 2, START_S)  # The node and the master have said so.
+        # Both the node and the master must notify systemd that they are ready.
+        until(lambda: systemd.ready == 2, START_S)
         client = _in_pod(engine, secrets, [sys.executable, __file__, "client"])
         variables = _variables(engine["containers"][0])
         with subprocess.Popen(
@@ -182,7 +185,7 @@ def _host(pods: list[Object], secrets: dict[str, dict[str, str]], etcd: str) -> 
 
 
 def _client() -> None:
-    """It stays connected until its stdin ends."""
+    """Puts and gets a block, then stays connected until stdin closes."""
     spec, token = kvstore.BlockSpec("m", block_bytes=None), Path(os.environ["KVSTORE_TOKEN_FILE"])
     with kvstore.connect(os.environ["KVSTORE_ADDRESS"], spec, token=token, timeout_s=20) as store:
         block, back = os.urandom(1 << 16), bytearray(1 << 16)

@@ -1,4 +1,4 @@
-"""The alerts and the dashboard's queries, on made-up series in `promtool test rules`."""
+"""Tests the alerts and dashboard queries on synthetic series with `promtool test rules`."""
 
 import json
 import re
@@ -14,11 +14,12 @@ from kvstore.daemon import health
 
 [GROUP] = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())["groups"]
 STEP_MINUTES = 4
-BEFORE, DURING, AFTER = 6, 95, 60  # steps; a cause outlasts the longest window of a rule
+# The phases are counted in steps, and DURING exceeds the longest window of any alert rule.
+BEFORE, DURING, AFTER = 6, 95, 60
 
 NODE, OF_NODE = '{job="cache",instance="node"}', '{job="cache",instance="master",node="n"}'
-# For each alert, its series with their values while all is well, and while its cause lasts.
-# A counter has its growth in a step, and None is a series that has ended.
+# Maps each alert to its series, each with a healthy value and a value that fires the alert.
+# A counter's value is its increase per step, and None means that the series is absent.
 CAUSES: dict[str, dict[str, tuple[float | None, float | None]]] = {
     "KvstoreNoLeader": {"kvstore_master_leads": (1, 0)},
     "KvstoreDaemonDown": {f"up{NODE}": (1, 0), f"kvstore_node_build_info{NODE}": (1, None)},

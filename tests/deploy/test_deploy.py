@@ -1,6 +1,6 @@
-"""The files of deploy/: their tools accept them, and the programs start with their arguments.
+"""Tests that the files in deploy/ are valid, and that the daemons start with their arguments.
 
-These tests need no Helm, and read what it has rendered. test_helm.py has the chart itself.
+These tests read the rendered manifests and need no Helm. test_helm.py tests the chart itself.
 """
 
 import json
@@ -44,7 +44,7 @@ def setting(name: str, key: str) -> str:
 
 
 def unit_as_pod(name: str) -> Object:
-    """The pod of this name, with the arguments and variables that systemd makes of the unit."""
+    """Returns the pod `name`, with the command and environment of the matching systemd unit."""
     file = DEPLOY / "systemd" / Path(setting(name, "EnvironmentFile")).name
     variables = dict(re.findall(r"^(\w+)=(.*)", file.read_text(), re.MULTILINE))
     command = re.sub(r"\$(\w+)", lambda word: variables[word[1]], setting(name, "ExecStart"))
@@ -74,7 +74,8 @@ def test_the_programs_start_with_the_files_arguments_and_serve_the_metrics_in_us
     secrets = {"kvstore-token": {"token": "secret"}, "kvstore-tls": certificate(tmp_path)}
     found = run_pods(tmp_path, [*daemons, PODS["vllm"]], secrets, etcd="--data-dir etcd")
     assert (found["transport"], found["ssd_disks"]) == ("shm", 1 if kind == "kubernetes" else 2)
-    assert "no pool claimed" not in found["logs"]["node"]  # It has reached its holder.
+    # The node has connected to the pool holder process.
+    assert "no pool claimed" not in found["logs"]["node"]
     served = "".join(found["metrics"].values())
     assert json.loads((DEPLOY / "grafana.json").read_text())["panels"]
     asked = (DEPLOY / "alerts.yaml").read_text() + (DEPLOY / "grafana.json").read_text()
@@ -82,7 +83,8 @@ def test_the_programs_start_with_the_files_arguments_and_serve_the_metrics_in_us
     assert [name for name in names if name not in served] == []
     if kind == "kubernetes":  # The master knows the node by its host's address.
         assert 'kvstore_member_suspect{node="127.0.0.9:7400"}' in served
-    assert "kvstore_node_masters_up 1" in served  # All of its addresses lead to the same master.
+    # All the master addresses resolve to the same master.
+    assert "kvstore_node_masters_up 1" in served
 
 
 def test_the_manifests_agree_with_themselves() -> None:
@@ -149,7 +151,7 @@ def test_the_dockerfile_copies_files_and_installs_extras_that_exist() -> None:
 
 @pytest.mark.slow
 def test_an_engines_image_keeps_the_versions_of_its_packages(tmp_path: Path) -> None:
-    """The stage's command runs on made-up wheels, of which the newest wants a newer pytest."""
+    """Runs the Docker stage's install command on fake wheels, the newest needing a newer pytest."""
 
     def wheel(folder: str, name: str, version: int, needs: str) -> None:
         (tmp_path / folder).mkdir(exist_ok=True)
@@ -177,7 +179,8 @@ def test_an_engines_image_keeps_the_versions_of_its_packages(tmp_path: Path) -> 
 
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     need("systemd-analyze", "systemd")
-    for file in DEPLOY.glob("systemd/*.service"):  # It wants the program to exist.
+    # systemd-analyze requires each unit's executable to exist.
+    for file in DEPLOY.glob("systemd/*.service"):
         text = file.read_text().replace("/opt/kvstore/bin/kvstore", "/bin/true")
         (tmp_path / file.name).write_text(text)
     verify = ["systemd-analyze", "verify", *tmp_path.glob("*.service")]

@@ -1,4 +1,6 @@
-"""The chart, with Helm and a real API server: its pods are admitted, and their programs serve."""
+"""Tests with Helm and a real API server that the chart's pods are admitted and their
+daemons work.
+"""
 
 import json
 import os
@@ -27,7 +29,7 @@ CREATE_S = 120
 WAIT = ("--wait", f"--timeout={CREATE_S}s")
 DIGEST = "sha256:" + "ab" * 32
 
-# Between them, the two switch on all that the chart has.
+# Together, the next two sets of values enable every feature of the chart.
 HOST = """
 profile: host
 token: {existingSecret: own-token}
@@ -76,7 +78,9 @@ ETCD_WITH_TLS = """--data-dir etcd --listen-client-urls https://127.0.0.1:2379
 
 @pytest.fixture(scope="module")
 def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """It has two hosts with GPUs and one without, and fakes of the Prometheus operator's kinds."""
+    """Yields a control plane with two GPU hosts, one other host, and fake Prometheus
+    operator CRDs.
+    """
     with control_plane(tmp_path_factory.mktemp("plane")) as plane:
         for name, gpus in (("a", "yes"), ("b", "yes"), ("c", "no")):
             taints = [{"key": "gpus", "effect": "NoSchedule"}] if gpus == "yes" else []
@@ -99,7 +103,7 @@ def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
 
 
 def install(plane: ControlPlane, namespace: str, level: str, values: str) -> str:
-    """Into a new namespace that enforces this level of Pod Security; Helm's warnings."""
+    """Installs the chart in a new namespace at this Pod Security level. Returns Helm's warnings."""
     labels = {f"pod-security.kubernetes.io/{mode}": level for mode in ("enforce", "warn")}
     plane.create("Namespace", {"name": namespace, "labels": labels})
     return plane.run(
@@ -112,7 +116,7 @@ def component(each: Object) -> str:
 
 
 def created(plane: ControlPlane, namespace: str, **counts: int) -> list[Object]:
-    """Waits for so many pods of each component; the spec of one of each."""
+    """Waits for the given number of pods per component. Returns one pod spec per component."""
     until(lambda: Counter(map(component, plane.get("pods", namespace))) == counts, CREATE_S)
     return list({component(pod): pod["spec"] for pod in plane.get("pods", namespace)}.values())
 
@@ -147,9 +151,10 @@ def test_the_profile_host_is_admitted_and_shares_a_nodes_memory(
     assert "no pool claimed" not in found["logs"]["node"]
     assert '"policy": "2q"' in found["logs"]["node"]
     assert 'kvstore_member_suspect{node="127.0.0.9:7410"}' in found["metrics"]["master"]
-    assert "kvstore_master_term 0" not in found["metrics"]["master"]  # etcd has elected it.
+    # A nonzero term shows that the master was elected through etcd.
+    assert "kvstore_master_term 0" not in found["metrics"]["master"]
     assert "kvcache_centric" in found["logs"]["conductor"]
-    # A busy machine may make the master late, but a wrong name, CA or token fails at once.
+    # Ignore timeouts from a busy machine, because a wrong name, CA or token fails at once.
     refused = "master does not answer(?!.*(Deadline Exceeded|took too long))"
     assert not re.search(refused, found["logs"]["conductor"])
 
@@ -188,9 +193,8 @@ def test_the_profile_host_is_refused_under_baseline(plane: ControlPlane) -> None
 
 def test_the_defaults_install_and_an_upgrade_keeps_the_tokens(plane: ControlPlane) -> None:
     install(plane, "defaults", "privileged", "{}")
-    created(
-        plane, "defaults", master=1, node=1, holder=1
-    )  # It does not tolerate the hosts with GPUs.
+    # By default the pods do not tolerate the GPU hosts' taint, which leaves one host.
+    created(plane, "defaults", master=1, node=1, holder=1)
     rotating = json.dumps({"stringData": {"token.also": "next"}})
     plane.run("kubectl", "patch", "secret", "kvstore-token", "-n", "defaults", "-p", rotating)
     before = made_token(plane, "defaults")
@@ -261,7 +265,7 @@ def test_the_chart_of_0_3_upgrades_to_this_one_and_keeps_its_token_and_holders(
     )
     helm("install", "kvstore", str(tmp_path), "--create-namespace")
     token, holder = made_token(plane, "released"), running(plane, "released", "holder")
-    # With --reuse-values, the values that are newer than that chart have no defaults.
+    # With --reuse-values, values added since the old chart do not get their defaults.
     upgrade = ["upgrade", "kvstore", CHART, "--reuse-values"]
     for words in (upgrade, ["rollback", "kvstore"], upgrade):
         helm(*words)
@@ -354,7 +358,7 @@ def test_a_node_advertises_further_nics_after_the_hosts_address() -> None:
 def test_the_rendered_manifests_are_current_and_accepted(
     plane: ControlPlane, tmp_path: Path
 ) -> None:
-    """If they are not current: bash deploy/helm/render.sh"""
+    """If the manifests are out of date, run `bash deploy/helm/render.sh`."""
     path = {"PATH": f"{tool('helm').parent}:{os.environ['PATH']}"}
     subprocess.run(["bash", DEPLOY / "helm/render.sh", tmp_path], env=os.environ | path, check=True)
     kept = {file.name: file.read_text() for file in (DEPLOY / "kubernetes").iterdir()}

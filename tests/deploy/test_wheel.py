@@ -1,6 +1,6 @@
-"""deploy/build_wheel.sh: its wheel needs only glibc 2.28, and works where nothing can be compiled.
+"""Tests that the wheel from deploy/build_wheel.sh needs only glibc 2.28 and no compiler.
 
-The tests build it, which takes minutes and needs micromamba, unless KVSTORE_WHEEL names a wheel.
+Unless KVSTORE_WHEEL names a wheel, the tests build one, which takes minutes and needs micromamba.
 """
 
 import os
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 SCRIPT = Path(__file__).parents[2] / "deploy" / "build_wheel.sh"
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-# Each side throws and catches in C++, and the store's threads and its SSD tier run.
+# This script triggers C++ exceptions in both torch and kvstore, and runs a store with an SSD tier.
 BESIDE_TORCH = """
 import sys
 sys.path.append(sys.argv[1])
@@ -41,7 +41,7 @@ except RuntimeError:
 
 
 def output(*command: str | Path, **variables: str) -> str:
-    """`variables` replace those of this process; PYTHONPATH is always left out."""
+    """Runs a command with extra environment `variables` and no PYTHONPATH. Returns its stdout."""
     inherited = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     done = subprocess.run(command, env=inherited | variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -60,7 +60,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder bin of a new environment. With only that on PATH, there is no compiler."""
+    """Installs the wheel in a new venv. Returns its bin folder, a PATH that has no compiler."""
     folder = tmp_path_factory.mktemp("venv")
     output(sys.executable, "-m", "venv", folder)
     output("pip", "install", "--only-binary=:all:", wheel, PATH=str(folder / "bin"))
