@@ -1,6 +1,6 @@
-"""NIXL's transfers and the store's in one process: `python beside_nixl.py NODE STEP...`.
+"""Runs NIXL and kvstore transfers in one process: `python beside_nixl.py NODE STEP...`.
 
-It runs the steps in their order, and prints the copies of UCX that the process then has.
+The script runs the steps in order, then prints which copies of UCX are loaded.
 """
 
 import ctypes
@@ -52,7 +52,7 @@ def import_nixl():
 
 
 def nixl_hears():
-    """NIXL's UCX is told of unmapped memory, as its registration cache must be."""
+    """Asserts that NIXL's UCX still gets the munmap events that its registration cache needs."""
     (path,) = {each for each in copies() if "nixl" in each.parent.name}
     theirs, unmapped = ctypes.CDLL(path), 1 << 17
     assert theirs.ucm_test_events(unmapped) & 255 == 0
@@ -74,4 +74,4 @@ if __name__ == "__main__":
     log_notices()
     print(json.dumps(sorted(each.parent.name for each in copies())), flush=True)
     if "nixl" in sys.modules:
-        os._exit(0)  # Also without kvstore, the libnl in NIXL's wheel can crash at exit.
+        os._exit(0)  # The libnl in NIXL's wheel can crash at exit, even without kvstore.

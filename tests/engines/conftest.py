@@ -3,7 +3,7 @@ from nodes import NodeProcess
 from pool import Pool
 from vllm_engine import RELEASE
 
-# Earlier releases refuse those kinds, and the rigs follow this one's internals.
+# These tests need the KV cache kinds and the internals of vLLM 0.36 or later.
 collect_ignore = ["test_vllm_kinds.py", "test_vllm_fake_gpu.py"] * (RELEASE < 36)
 
 
@@ -21,7 +21,7 @@ def node(tmp_path):
 
 @pytest.fixture
 def cluster(tmp_path):
-    """A master, and its two `nodes`."""
+    """Yields a cluster of one master and two nodes, which are listed in `nodes`."""
     with Pool(tmp_path) as pool:
         pool.nodes = [pool.node("", mib=128) for _ in range(2)]
         yield pool

@@ -1,6 +1,7 @@
-"""Dynamo's selection service, for the routers' Python: `dynamo_selection.py MODEL URL=EVENTS...`.
+"""Runs Dynamo's selection service: `dynamo_selection.py MODEL URL=EVENTS...`.
 
-For each line of token ids on stdin it prints the URL of the engine that it selects.
+The script needs the routers' Python environment. For each line of token ids on stdin, it prints the
+URL of the selected engine.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Finds the POST routes in an engine's sources, also those that only a flag turns on."""
+"""Finds the POST routes in an engine's sources, including those that a flag enables."""
 
 import ast
 import re
@@ -6,7 +6,7 @@ import re
 from kvstore.conductor import routes
 
 _DECLARES = re.compile(r"@[\w.]+\.(post|api_route|route)\(|\.add_(api_)?route\(")
-# These generate, only read, or belong to what one engine has generated.
+# One engine can serve these routes, which generate, only read, or refer to its earlier output.
 _FOR_ONE_ENGINE = """
     /api/chat /api/generate /api/show /close_session /cohere/v2/chat /cohere/v2/chat/render
     /detokenize /generate /get_weights_by_name /inference/v1/generate /invocations
@@ -19,7 +19,9 @@ _FOR_ONE_ENGINE = """
 
 
 def assert_classified(folder):
-    """Each route is in one list of kvstore/conductor/routes.py, or in the one above."""
+    """Asserts that each route is listed once, in kvstore/conductor/routes.py or
+    `_FOR_ONE_ENGINE`.
+    """
     listed = [*routes.SCHEDULED, *routes.PREFILL_ONLY, *routes.BROADCAST, *_FOR_ONE_ENGINE.split()]
     found = post_routes(folder)
     assert len(listed) == len(set(listed))
@@ -28,7 +30,7 @@ def assert_classified(folder):
 
 
 def post_routes(folder):
-    """A path that is no literal stands as its expression, so that it must be classified too."""
+    """Returns the POST routes declared in `folder`. A computed path is returned as source text."""
     found = set()
     for file in folder.rglob("*.py"):
         if _DECLARES.search(source := file.read_text()):
@@ -45,5 +47,5 @@ def _posted(call, verbs):
         return set()
     path = call.args[0] if call.args else next(k.value for k in call.keywords if k.arg == "path")
     if ast.unparse(path).startswith("os.environ.get("):
-        path = path.args[-1]  # the default
+        path = path.args[-1]  # Use the environment variable's default.
     return {path.value if isinstance(path, ast.Constant) else ast.unparse(path)}

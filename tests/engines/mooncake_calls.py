@@ -1,10 +1,10 @@
-"""Random calls of whichever `mooncake.store` is found; it prints each with what it gave.
+"""Makes random calls to whichever `mooncake.store` is importable, and prints their results.
 
     python mooncake_calls.py ADDRESS SEED CALLS [tensors | probes]
 
-With `-` for the address it starts the Mooncake wheel's own master. The calls depend on the seed
-alone, and leave out only what docs/mooncake.md lists as different. Calls for tensors, which need
-PyTorch, and those that are new in 0.3.14 are among them only with the last word.
+If ADDRESS is `-`, the script starts the Mooncake wheel's own master. The calls depend only on the
+seed, and avoid the differences that docs/mooncake.md lists. `tensors` adds the tensor calls, which
+need PyTorch, and `probes` adds the calls that are new in 0.3.14.
 """
 
 import ctypes
@@ -28,11 +28,11 @@ SIZES = (1, 2, 7, 100, 4096, 5000, 70000)
 SHAPES = ((), (1,), (7,), (0, 3), (3, 5), (2, 3, 64), (1,) * 8, (1,) * 9)
 DTYPES = ["float32", "float64", "float16", "bfloat16", "float8_e4m3fn", "float8_e5m2", "bool"]
 DTYPES += [f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)]
-SLOT = 1 << 18  # of the target, for one item of a call
+SLOT = 1 << 18  # Each item of a call gets this many bytes of the target buffer.
 
 
 class Calls:
-    """Each method makes the arguments of the calls that it is named for."""
+    """Calls the store with random arguments. Methods are named after the store calls they make."""
 
     def __init__(self, store, seed):
         self.store, self.random = store, random.Random(seed)
@@ -68,11 +68,11 @@ class Calls:
         return config
 
     def mostly(self, items):
-        """Now and then a list is too short."""
+        """Returns `items`, occasionally without the last one, to test mismatched list lengths."""
         return items[:-1] if self.random.random() < 0.04 else items
 
     def cut(self, size):
-        """Into one to three pieces."""
+        """Splits `size` into one to three random sizes."""
         cuts = sorted(self.random.randint(0, size) for _ in range(self.random.randrange(3)))
         return [end - start for start, end in zip([0, *cuts], [*cuts, size], strict=True)]
 
@@ -172,7 +172,7 @@ class Calls:
         return found
 
     def ranges(self, keys):
-        """For each key two sizes, and two offsets in its object."""
+        """Returns two random sizes and two random object offsets for each key."""
         small = (1, 1, 2, 3, 90, 4000)
         return [[self.random.choices(small, k=2) for _ in keys] for _ in range(2)]
 
@@ -220,14 +220,16 @@ class Calls:
 
 
 class TensorCalls(Calls):
-    """Gets of bytes read what these write, so the objects' headers are compared too."""
+    """Adds the tensor calls. Plain gets read the same objects, so tensor headers are
+    compared too.
+    """
 
     def __init__(self, store, seed):
         super().__init__(store, seed)
         self.torch = importlib.import_module("torch")
 
     def tensor(self):
-        """Now and then it is none that Mooncake takes."""
+        """Returns a random tensor, or occasionally a value that Mooncake rejects."""
         draw, shape = self.random.random(), self.random.choice(SHAPES)
         dtype = getattr(self.torch, "complex64" if draw < 0.03 else self.random.choice(DTYPES))
         data = bytearray(self.random.randbytes(math.prod(shape) * dtype.itemsize))
@@ -278,7 +280,9 @@ class TensorCalls(Calls):
         return list(map(self.shown, found))
 
     def write_tensor_from(self):
-        """Of objects as they were read, which may be no tensors."""
+        """Reads objects into buffers and writes them back as tensors, even if they are not
+        tensors.
+        """
         keys = self.keys()[:2]
         slots = [self.slot(i) for i in range(len(keys))]
         sizes = [max(0, self.store.get_into(self.key(), slot, SLOT)) for slot in slots]
@@ -288,7 +292,7 @@ class TensorCalls(Calls):
 
 
 class ProbeCalls(Calls):
-    """What 0.3.14 has added for engines."""
+    """Adds the engine-facing calls that Mooncake 0.3.14 introduced."""
 
     def probe_key(self):
         return self.store.probe_key(self.key()), self.store.batch_probe_key(self.keys())
@@ -322,7 +326,7 @@ def names_in(kind):
 
 
 def start_master(stack):
-    """It listens on every interface, so the caller gives this process a network of its own."""
+    """Starts Mooncake's master, which listens on all interfaces and so needs a private network."""
     assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en"))] == []
     program = Path(sys.modules["mooncake"].__path__[0], "mooncake_master")
     master = stack.enter_context(subprocess.Popen([program, "--port=50051"], stdout=sys.stderr))

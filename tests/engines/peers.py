@@ -1,4 +1,4 @@
-"""Where the tests find SGLang, LMCache and Mooncake, and how they run programs."""
+"""Locates SGLang, LMCache and Mooncake for the tests, and runs their programs."""
 
 import os
 import signal
@@ -23,7 +23,7 @@ NEEDS_PEERS = [
     pytest.mark.skipif("KVSTORE_ENGINES" not in os.environ, reason="`bash .ci/long peers` runs it"),
     pytest.mark.timeout(900),
 ]
-# The recorded results of mooncake_calls.py, by its last argument.
+# Maps the last argument of mooncake_calls.py to the file of its recorded results.
 RECORDED = {
     more: Path(__file__).parents[1] / "golden" / f"mooncake-{name}.txt"
     for more, name in (("", "0.3.13"), ("tensors", "0.3.13-tensors"), ("probes", "0.3.14-probes"))
@@ -32,7 +32,7 @@ AS_MOONCAKE = [sys.executable, "-m", "kvstore", "mooncake"]
 
 
 def output_of(*command, environment=None, timeout=600):
-    """What it printed; it has ended well."""
+    """Runs a command, asserts that it succeeds, and returns its output."""
     done = subprocess.run(
         list(map(str, command)),
         env=environment or same_package(),
@@ -51,8 +51,10 @@ def mooncake_client(address, **more):
 
 
 def mooncake_calls(address, seed, count, *more, release="mooncake"):
-    """The lines of mooncake_calls.py on kvstore, or without an address on the Mooncake in the
-    folder `release`."""
+    """Runs mooncake_calls.py and returns its output lines.
+
+    With an `address` it runs against kvstore, and otherwise against the Mooncake in `release`.
+    """
     script = [sys.executable, Path(__file__).with_name("mooncake_calls.py")]
     if address:
         return output_of(*AS_MOONCAKE, *script, address, seed, count, *more).splitlines()
@@ -63,7 +65,7 @@ def mooncake_calls(address, seed, count, *more, release="mooncake"):
 
 
 def environment_with(folder, *engines):
-    """For vLLM's Python: the package under test, and these folders of `ENGINES`."""
+    """Returns an environment in which vLLM's Python can import kvstore and the given `engines`."""
     paths = [packages_in(folder), *(ENGINES / name for name in engines)]
     quiet = {"LMCACHE_TRACK_USAGE": "false", "DO_NOT_TRACK": "1", "SGLANG_HOST_IP": "127.0.0.1"}
     return vllm_environment() | quiet | ONE_THREAD | {"PYTHONPATH": ":".join(map(str, paths))}

@@ -1,10 +1,10 @@
-"""The host pools of sparse attention, DeepSeek-V4 and decode context parallelism, on several ranks.
+"""Checks SGLang's host pools for sparse attention, DeepSeek-V4 and decode context parallelism.
 
     python sglang_models.py NODE            runs the checks
     python sglang_models.py NODE MODEL      prints the hit ratio of agents that take turns
 
 Each rank has SGLang's own controller, which attaches the backend, decides what the rank saves, and
-makes the backend's calls. The GPU's pool is a mock, and the ranks run one after the other.
+calls the backend. The GPU pool is a mock, and the ranks run one after the other.
 """
 
 import hashlib
@@ -45,8 +45,10 @@ from sglang.srt.plugins import load_plugins
 import kvstore
 
 RANKS, PAGES = 4, 16
-WINDOWS = {"swa": 2, "deepseek_v4_c4_state": 2, "mamba": 1}  # the last pages that a hit needs
-SOURCES = {"swa": None, "mamba": None, "deepseek_v4_c4_state": "swa"}  # The others use KV's slots.
+# A hit needs only this many trailing pages of each of these pools.
+WINDOWS = {"swa": 2, "deepseek_v4_c4_state": 2, "mamba": 1}
+# Maps a pool to the pool whose slot indices it uses; unlisted pools use the KV pool's.
+SOURCES = {"swa": None, "mamba": None, "deepseek_v4_c4_state": "swa"}
 OURS = {"backend_name": "kvstore", "module_path": "kvstore.integrations.sglang"}
 OURS |= {"class_name": "KvstoreHiCache", "weights": "named"}
 
@@ -64,7 +66,7 @@ def indexer(layout="page_first", **more):
     )
 
 
-# ---- models: a rank's pools, each with a number that differs among the ranks where its bytes do
+# ---- models: each returns a rank's pools with their shard numbers
 
 
 def sparse(rank, layout="page_first", dcp=1):
@@ -122,9 +124,8 @@ class Rank:
             stack.enter_context(
                 mock.patch.object(dcp_layout, "_dsa_shards_index_k", model is sharded_index)
             )
-            stack.enter_context(
-                mock.patch.object(threading.Thread, "start")
-            )  # The test makes their calls.
+            # The controller's threads never start, because the test makes their calls itself.
+            stack.enter_context(mock.patch.object(threading.Thread, "start"))
             self.controller = hybrid.HybridCacheController(
                 SimpleNamespace(get_kvcache=lambda: device),
                 HostPoolGroup(entries),
@@ -138,7 +139,7 @@ class Rank:
         self.backend = self.controller.storage_backend
 
     def needed(self, keys):
-        """The pages of each pool that a hit on these keys needs."""
+        """Returns the pages of each pool that a hit on these keys needs."""
         return {name: keys[-WINDOWS.get(name, len(keys)) :] for name in self.pools}
 
     def _slots(self, name, count, first):
@@ -191,7 +192,7 @@ class Rank:
         )
 
     def load(self, keys, first=0):
-        """Returns whether all pages have come."""
+        """Loads the pages for `keys`, and returns whether all of them arrived."""
         loaded = self.backend.batch_get_v2(self._transfers(keys, first))
         operation, rows = SimpleNamespace(request_id=""), self._slots("kv", len(keys), first)
         count = self.controller.page_get_func(operation, keys, rows, None)
@@ -214,7 +215,9 @@ def agreed_hit(ranks, keys):
 
 
 def assert_served(model, **options):
-    """Each page is stored once, other ranks restore all of them, and each one is needed."""
+    """Asserts that each page is stored once, is restored by other ranks, and is required
+    for a hit.
+    """
     writers, readers, keys = ranks_of(model, **options), ranks_of(model, **options), hashes(4)
     store = writers[0].backend._store
     for writer in writers:
@@ -283,7 +286,7 @@ def check_ranks_that_split_an_indexers_layers_are_kept_apart():
 
 
 def assert_chains(count, model, **options):
-    """Saves name all that they store, and so many lookups name each block of a hit once."""
+    """Asserts that saves declare every block they store, and `count` lookups cover a hit once."""
     ranks, keys = ranks_of(model, **options), hashes(3)
     assert agreed_hit(ranks, keys) == 0
     with mock.patch.object(kvstore.Store, "_name_prompt") as named:
@@ -308,7 +311,9 @@ def check_ranks_with_their_own_heads_each_have_a_chain():
 
 
 def hit_ratio(model, agents=96, turns=12):
-    """Of the later turns. Each turn adds a page, and the prompts outgrow 64 MiB."""
+    """Returns the hit ratio of the later turns. Each turn adds a page, and the total
+    exceeds 64 MiB.
+    """
     ranks, ratios = ranks_of(model), []
     chats = [hashes(PAGES) for _ in range(agents)]
     for end in range(PAGES - turns + 1, PAGES + 1):

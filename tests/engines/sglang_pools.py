@@ -1,8 +1,9 @@
-"""The backend, made by SGLang's factory, over SGLang's real host pools with random bytes.
+"""Checks the SGLang backend against SGLang's real host pools, filled with random bytes.
 
     python sglang_pools.py NODE FOLDER
 
-It covers what SGLang cannot compute on a CPU: every layout, MLA, ranks, stages and several pools.
+SGLang's factory creates the backend. The checks cover what SGLang cannot run on a CPU: every
+layout, MLA, ranks, pipeline stages and multiple pools.
 """
 
 import contextlib
@@ -57,7 +58,7 @@ OLDEST = sglang.__version__ == "0.5.23"
 
 
 def serving(kind=ServerArgs, **arguments):
-    """Publishes them as a running server has."""
+    """Sets SGLang's global server arguments, as a running server does."""
     get_context().set_server_args(kind(**{"model_path": "model", **arguments}))
 
 
@@ -152,7 +153,7 @@ def slots(*pages):
 
 
 def contents(pool, *pages):
-    """By the pool's own way to read a page, which the backend does not use."""
+    """Returns the pages' bytes through `get_data_page`, which the backend does not use."""
     read = [pool.get_data_page(number * pool.page_size) for number in pages]
     return [each.contiguous().view(torch.uint8).numpy().tobytes() for each in read]
 
@@ -298,7 +299,7 @@ def check_eviction_takes_the_tail_of_what_was_saved_or_loaded_in_batches():
 
 
 def loaded_adapter(seed, lora_alpha=8):
-    """SGLang's own, as its LoRAManager holds it."""
+    """Returns a real SGLang LoRA adapter with seeded weights, as LoRAManager would hold it."""
     config = SimpleNamespace(hf_config={"peft_type": "LORA"}, target_modules=["o_proj"], r=8)
     config.lora_alpha = lora_alpha
     adapter = LoRAAdapter("id", config, SimpleNamespace(num_hidden_layers=1), None, None)
@@ -313,7 +314,7 @@ def check_keys_follow_the_adapters_that_were_loaded_also_where_the_weights_are_n
     serving(lora_paths=[SimpleNamespace(lora_id="id", lora_path="/no/such/folder")])
     assert "adapters that SGLang has loaded are not found" in refusal(pool)
     manager = object.__new__(LoRAManager)
-    gc.freeze()  # as SGLang does once it has started
+    gc.freeze()  # SGLang also freezes the garbage collector after startup.
     for given, known in (((1,), False), ((1,), True), ((2,), False), ((1, 16), False)):
         manager.loras = {"id": loaded_adapter(*given), uuid.uuid4().hex: loaded_adapter(3)}
         assert backend(pool).exists(keys[0]) == known, given
@@ -458,7 +459,8 @@ def check_variables_separate_if_they_may_change_the_kv():
 def check_ranks_of_an_mla_model_with_a_drafts_heads_are_kept_apart():
     keys, pool = hashes(1), mla("page_first")
     with contextlib.ExitStack() as stack:
-        if OLDEST:  # It says this by is_mla_model, so a later release is made up.
+        # The oldest SGLang has only is_mla_model, so fake a version with is_rank_replicated.
+        if OLDEST:
             stack.enter_context(mock.patch.object(sglang, "__version__", "1.0.0"))
         stack.enter_context(
             mock.patch.object(HiCacheStorageConfig, "is_rank_replicated", False, create=True)
@@ -489,7 +491,7 @@ def check_a_release_that_is_too_old_or_lacks_a_guard_is_refused():
 
 
 def check_every_sign_of_new_weights_ends_the_hits():
-    """It comes last, since no backend without a name for its weights starts afterwards."""
+    """This check must run last, because later backends could start only with named weights."""
     keys, pool = hashes(1), mha("page_first")
     runner = mock.MagicMock(device="cpu", get_model=torch.nn.Identity)
     for number, update in enumerate(

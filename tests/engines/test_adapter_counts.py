@@ -1,4 +1,4 @@
-"""What the adapters of SGLang and vLLM add to the hit counts. No engine is needed."""
+"""Tests how the SGLang and vLLM adapters affect the hit statistics. No engine is needed."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-# The engines' modules are mocks, which no other test may see. So these run in their own process.
+# These scripts run in a subprocess, so that their mock engine modules do not leak to other tests.
 BEGIN = """
 import sys
 from types import SimpleNamespace as Fake

@@ -1,4 +1,4 @@
-"""The default size of a private node on made-up hosts, and the warning of a store that is small."""
+"""Tests a private node's default size on fake hosts, and the warning about an undersized store."""
 
 import pytest
 
@@ -33,8 +33,10 @@ def made_up(root, free_gib, gpus, pod_gpus=None, limit_gib=None, mark=None):
 @pytest.mark.parametrize(
     ("engine_gpus", "free_gib", "host_gpus", "pod", "gib"),
     [
-        *((gpus, 1920, 8, {}, 100 * gpus) for gpus in range(1, 9)),  # twice the cache
-        *((gpus, 960, 8, {}, 60 * gpus) for gpus in range(1, 9)),  # its share of half the host
+        # With ample memory, the node gets twice the engine's KV cache.
+        *((gpus, 1920, 8, {}, 100 * gpus) for gpus in range(1, 9)),
+        # With less memory, the node gets its GPUs' share of half the host.
+        *((gpus, 960, 8, {}, 60 * gpus) for gpus in range(1, 9)),
         (1, 180, 1, {}, 90),
         (1, 360, 2, {}, 90),
         (1, 6, 1, {}, 4),

@@ -1,4 +1,4 @@
-"""The L2 connector as LMCache calls it, over real nodes. test_peers_lmcache.py has LMCache."""
+"""Tests the LMCache L2 connector on real nodes. test_peers_lmcache.py runs LMCache itself."""
 
 import select
 from contextlib import closing
@@ -18,7 +18,7 @@ def chunks(count=4, size=MIB, seed=0):
 
 
 def finish(connector, task):
-    """Whether it succeeded, and its flags."""
+    """Waits for a task, and returns whether it succeeded and its result flags."""
     assert select.select([connector.event_fd()], [], [], 30)[0]
     ((ended, ok, error, flags),) = connector.drain_completions()
     assert (ended, bool(error)) == (task, not ok)

@@ -1,4 +1,6 @@
-"""Mooncake's store API over real nodes. test_peers_mooncake.py compares it with Mooncake itself."""
+"""Tests Mooncake's store API over real nodes. test_peers_mooncake.py compares it with
+Mooncake itself.
+"""
 
 import ctypes
 import socket
@@ -25,7 +27,7 @@ from kvstore.integrations.mooncake import (
 
 
 def flood(store, mib):
-    """Puts so much that all which is not pinned is evicted."""
+    """Puts `mib` MiB of new objects, to evict everything that is not pinned."""
     for number in range(mib):
         assert store.put(f"flood {time.monotonic_ns()} {number}", bytes(MIB)) == 0
 
@@ -40,7 +42,8 @@ def test_random_calls_give_what_mooncake_gave(cluster, more):
 
 
 def test_an_existence_check_promotes_from_the_ssd_only_if_it_is_asked_to(tmp_path):
-    def on_ssd(key):  # A match that is not entered reads nothing.
+    # A match outside a `with` block reads nothing, so this check does not promote.
+    def on_ssd(key):
         return store._objects.store.match_prefix([key]).on_disk
 
     with (
@@ -153,7 +156,8 @@ def test_a_hard_pin_outlives_its_client_and_a_soft_pin_its_time_only(tmp_path):
         flood(store, 48)
         assert store.batch_is_exist(["hard", "soft", "brief", "plain"]) == [1, 1, 0, 0]
 
-        config.soft_pin_ttl_ms = None  # Soft pins never fill the pool; the oldest end.
+        # Soft pins cannot fill the pool, because the oldest are released.
+        config.soft_pin_ttl_ms = None
         assert [store.put(f"soft {i}", bytes(MIB), config) for i in range(32)] == [0] * 32
         flood(store, 48)
         assert store.batch_is_exist(["hard", "soft", "soft 0", "soft 31"]) == [1, 0, 0, 1]
@@ -209,10 +213,12 @@ def test_what_the_page_lists_as_different(node):
     with client(node.address) as store:
         assert store.put_batch(["twice", "twice"], [b"first", b"second"]) == 0
         assert (store.get_into("twice", start, 64), bytes(target[:6])) == (5, b"first\0")
-        assert store.remove("twice") == 0  # right after a read, and without force
+        # Unlike in Mooncake, a removal right after a read needs no `force`.
+        assert store.remove("twice") == 0
         assert store.put("array", np.arange(3, dtype=np.int32)) == 0
         assert store.get_size("array") == 12
-        anywhere = ReplicateConfig(replica_num=3, preferred_segment="a segment")  # on one node
+        # A single node accepts this config although it can hold only one replica.
+        anywhere = ReplicateConfig(replica_num=3, preferred_segment="a segment")
         assert (store.put("once", b"1", anywhere), store.get("once")) == (0, b"1")
         assert not hasattr(store, "put_tensor_with_tp")
 
@@ -276,7 +282,7 @@ def test_the_allocator_gives_memory_until_it_is_freed():
 
 @pytest.mark.slow
 def test_registered_memory_of_a_gpu_is_put_and_got(node, tmp_path):
-    """In a process of its own, since the fake driver cannot be unloaded."""
+    """The test runs in a subprocess, because the fake CUDA driver cannot be unloaded."""
     code = f"""
 import pathlib, numpy as np
 from gpu import DeviceArray, stand_in

@@ -1,4 +1,4 @@
-"""Mooncake's upserts over real nodes: no get after one gives an older value or a mix."""
+"""Tests that after a Mooncake upsert, no get returns an older value or a mix of values."""
 
 import sys
 import threading
@@ -20,7 +20,7 @@ from kvstore.tokens import tenant_token
 
 
 def values_at(nodes, key):
-    """What each node holds by itself."""
+    """Returns each node's value for `key`, read directly from that node."""
     found = []
     for node in nodes:
         with client(node.address) as direct:
@@ -33,7 +33,7 @@ def at(node, **more):
 
 
 def payload(writer, number):
-    """Each word names its value, and the length differs from value to value."""
+    """Returns a value of varying length in which every word encodes `writer` and `number`."""
     return np.full(500 + 300 * (number % 7), writer << 20 | number, np.uint32).tobytes()
 
 
@@ -46,7 +46,8 @@ def test_an_upsert_replaces_every_replica(cluster):
             (b"second", at(second), [0, 1]),
             (b"at both of them", ReplicateConfig(replica_num=2), [1, 1]),
         ):
-            assert reader.get("key") != value  # It remembers where the old value was.
+            # This get makes the reader cache the old value's location.
+            assert reader.get("key") != value
             assert writer.upsert("key", value, config) == 0
             assert reader.get("key") == value
             assert values_at(cluster.nodes, "key") == [value * each for each in held]
@@ -54,7 +55,7 @@ def test_an_upsert_replaces_every_replica(cluster):
 
 @pytest.mark.parametrize("local", [False, True])
 def test_a_put_after_an_upsert_changes_nothing(cluster, local):
-    """With `local`, the upsert and the put go by two connections of the client."""
+    """With `local`, the upsert and the put use different connections of the client."""
     with client(cluster.master.address) as store:
         for number in range(12):
             here, there = cluster.nodes[:: 1 if number % 2 else -1]
@@ -74,7 +75,7 @@ def test_a_value_that_is_refused_leaves_the_old_one_and_the_last_of_two_wins(nod
 
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_a_value_that_comes_between_removal_and_put_does_not_stay(cluster, monkeypatch, replicas):
-    """It is on the second node, and the master has not heard of it yet."""
+    """The competing value is on the second node, and not yet in the master's index."""
     first, second = cluster.nodes
     insert, calls = Objects.insert, []
 
@@ -124,7 +125,7 @@ def test_readers_beside_two_writers_get_whole_values_and_no_older_ones(
         start = target.ctypes.data
         assert reader.register_buffer(start, 8) == 0
         writers, hits = [pool.submit(write, writer) for writer in range(2)], 0
-        for each in writers:  # One that fails must not leave the other waiting.
+        for each in writers:  # A writer that fails must not leave the other waiting at the barrier.
             each.add_done_callback(lambda done: done.exception() and barrier.abort())
         while not all(each.done() for each in writers):
             floor = max(returned)
@@ -197,12 +198,12 @@ def test_a_forgotten_node_comes_back_without_its_objects_if_it_has_missed_upsert
     cluster.master.kill()
     cluster.master.start()
     until(lambda: len(cluster.states()) == 2)
-    with client(address) as stranger:  # It has never seen that node.
+    with client(address) as stranger:  # This new client has never seen the removed node.
         if upserts:
             until(lambda: stranger.upsert("key", b"new") == 0, 30)
         holder.resume() if keeps == "running" else holder.start()
         store = cluster.store()
-        until(lambda: read(store, 1) == 16, 30)  # Other namespaces stay.
+        until(lambda: read(store, 1) == 16, 30)  # The node keeps the blocks of other namespaces.
         assert stranger.get("key") == (b"new" if upserts else b"old")
     assert values_at([holder], "key") == [b"" if upserts else b"old"]
 
@@ -226,7 +227,7 @@ def test_a_forgotten_node_that_returns_during_an_upsert_keeps_no_older_value(clu
     monkeypatch.setattr(mooncake_nodes.Nodes, "raise_counter", after_the_return)
     until(lambda: first.address in cluster.states(), 30)
     with client(cluster.master.address) as store, client(first.address) as direct:
-        # The put does not see the older value, as when that node has not reported it yet.
+        # Hide the older value from the put, as if its node had not reported it yet.
         monkeypatch.setattr(Objects, "insert", lambda *_: [direct.put("key", b"new")])
         assert store.upsert("key", b"new") == 0
     assert values_at(cluster.nodes, "key") == [b"new", b""]
@@ -260,7 +261,8 @@ def test_a_suspect_that_answers_during_an_upsert_keeps_its_objects(cluster, monk
         until(lambda: cluster.states()[first.address]["suspect"], 30)
         threading.Timer(0.5, first.resume).start()
         assert store.upsert("key", b"1") == 0
-        assert store.put("later", b"1", at(first)) == 0  # The node has heard its master by now.
+        # After this put, the node has had a reply from its master.
+        assert store.put("later", b"1", at(first)) == 0
         assert store.get("kept") == b"1"
 
 
@@ -276,7 +278,7 @@ def test_clients_that_begin_to_upsert_together_cost_no_node_its_objects(cluster)
 
 
 def test_a_key_is_not_taken_for_new_while_a_node_is_silent(cluster, monkeypatch):
-    """The node may have a value that it has not reported, and the client has just seen it well."""
+    """The paused node still looks healthy to the client, and may hold an unreported value."""
     monkeypatch.setenv("KVSTORE_MOONCAKE_TIMEOUT_S", "1")
     first, second = cluster.nodes
     with client(cluster.master.address) as store:
@@ -295,8 +297,8 @@ def test_new_keys_cost_no_removal(cluster, monkeypatch):
     removals, remove = [], mooncake_nodes.Nodes.remove
     monkeypatch.setattr(mooncake_nodes.Nodes, "remove", lambda *a: removals.append(a) or remove(*a))
     with client(cluster.master.address) as store:
-
-        def costs_none():  # The first ones may find that not all nodes are connected yet.
+        # Early upserts may still send removals, until the client has connected to all nodes.
+        def costs_none():
             before = len(removals)
             assert store.upsert(f"key {before}", b"1") == 0
             return len(removals) == before

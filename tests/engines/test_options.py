@@ -1,4 +1,6 @@
-"""Every adapter reads the options of its connection in the same way. No engine is needed."""
+"""Tests that every adapter reads the options of its connection in the same way. No engine
+is needed.
+"""
 
 from pathlib import Path
 from unittest import mock
@@ -29,7 +31,7 @@ def _no_store_in_the_environment(monkeypatch):
 
 @pytest.fixture(params=["vllm", "lmcache"])
 def connects_with(request):
-    """Gives what `kvstore.connect` gets from an adapter with these options."""
+    """Provides a function that returns the arguments an adapter passes to `kvstore.connect`."""
 
     def call(**given):
         with mock.patch("kvstore.connect") as connect:
@@ -38,7 +40,7 @@ def connects_with(request):
             else:
                 KvstoreL2Connector(**given).close()
         address, spec = connect.call_args.args
-        assert not spec.salt  # else a node of 0.1 would need `send_salt`
+        assert not spec.salt  # With a salt, a version 0.1 node would require `send_salt`.
         return {"address": address, "tenant": spec.tenant, **connect.call_args.kwargs}
 
     return call

@@ -1,4 +1,4 @@
-"""vLLM, LMCache's real server with kvstore as its L2, and a cluster of two nodes."""
+"""Tests vLLM, LMCache's real server with kvstore as its L2, and a cluster of two nodes."""
 
 import json
 from contextlib import ExitStack, contextmanager
@@ -14,7 +14,7 @@ TIMEOUT_S = 2
 
 @contextmanager
 def started(folder, address, params=None, **options):
-    """An engine and its server, both new: only the store can have anything."""
+    """Starts a fresh engine and LMCache server, so that any hit must come from the store."""
     adapter = {
         "type": "native_plugin",
         "module_path": "kvstore.integrations.lmcache",
@@ -73,7 +73,7 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
 
 
 def test_adapters_are_told_apart_by_the_salts_that_the_store_requires(tmp_path, node):
-    """LMCache's keys have a request's cache_salt, but not its adapter."""
+    """LMCache's keys include a request's cache_salt, but not its LoRA adapter."""
     asked, strict = prompts(300), {"require_salt": True}
     adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(tmp_path / "sql")}
     with started(tmp_path, node.address, strict, enable_lora=True) as (engine, server):

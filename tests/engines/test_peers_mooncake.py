@@ -1,4 +1,4 @@
-"""The compatible module beside Mooncake's own wheels."""
+"""Compares kvstore's Mooncake-compatible module with the real Mooncake wheels."""
 
 import pytest
 from peers import NEEDS_PEERS, RECORDED, mooncake_calls

@@ -1,4 +1,4 @@
-"""kvstore beside real NIXL: in one process, and in vLLM's engines by examples/nixl/serve.sh."""
+"""Tests kvstore together with real NIXL, in one process and in vLLM (examples/nixl/serve.sh)."""
 
 import importlib.util
 import json
@@ -45,7 +45,8 @@ def other_ucx():
 )
 def test_the_store_adds_no_second_ucx_and_warns_of_anothers(tmp_path, steps, copies):
     environment = same_package() | {"OTHER_UCX": str(other_ucx() / "lib/libucp.so.0")}
-    environment["LD_LIBRARY_PATH"] = str(other_ucx() / "lib")  # It stands for the system's.
+    # This copy of UCX plays the role of the system's.
+    environment["LD_LIBRARY_PATH"] = str(other_ucx() / "lib")
     environment.pop("UCX_LOG_FILE", None)
     environment["PYTHONPATH"] += f":{ENGINES / 'nixl'}"
     with NodeProcess(tmp_path, dram=32 * MIB) as node:
@@ -58,7 +59,7 @@ def test_the_store_adds_no_second_ucx_and_warns_of_anothers(tmp_path, steps, cop
 
 
 def recipe(folder, role, transport):
-    """The configuration that the example gives to `vllm serve`."""
+    """Returns the configuration that the example gives to `vllm serve`."""
     (folder / "vllm").write_text('#!/bin/sh\necho "$4"\n')
     (folder / "vllm").chmod(0o700)
     given = {
@@ -70,10 +71,11 @@ def recipe(folder, role, transport):
 
 
 def copies_of_ucx(server):
-    """The folders of those that any of its processes has loaded."""
+    """Returns the folder names of the UCX libraries that the server's processes have loaded."""
     mapped = []
     for maps in Path("/proc").glob("[0-9]*/maps"):
-        with suppress(ProcessLookupError, FileNotFoundError):  # Another's process has ended.
+        # An unrelated process may exit during the scan.
+        with suppress(ProcessLookupError, FileNotFoundError):
             if os.getpgid(int(maps.parent.name)) == server.pid:
                 mapped += maps.read_text().split()
     return {Path(each).parent.name for each in mapped if "/libucp" in each}
@@ -90,7 +92,9 @@ def ucx_paths(server):
 
 
 def disaggregated(prefill, decode, prompt):
-    """Returns the tokens that were cached, and the answer's. It calls as llm-d's sidecar does."""
+    """Calls prefill and then decode, like llm-d's sidecar. Returns (cached count, output
+    tokens).
+    """
     body = {"model": NAME, "prompt": prompt, "max_tokens": 1}
     body["kv_transfer_params"] = {"do_remote_decode": True, "do_remote_prefill": False}
     answer = post(f"{prefill.url}/v1/completions", body)
@@ -101,11 +105,11 @@ def disaggregated(prefill, decode, prompt):
 
 @pytest.fixture(scope="module")
 def cold(tmp_path_factory):
-    """Two turns' prompts and answers, by an engine without a connector or a cache."""
+    """Returns reference prompts and answers for two turns, computed without any cache."""
     with Engine(tmp_path_factory.mktemp("cold"), enable_prefix_caching=False) as engine:
         (first,) = engine.generate([FIRST], tokens=8)["tokens"]
         (second,) = engine.generate([FIRST + first + MORE], tokens=8)["tokens"]
-    assert len(set(second)) > 4  # So they depend on the KV.
+    assert len(set(second)) > 4  # Varied output tokens show that the answer depends on the KV.
     return [(FIRST, first), (FIRST + first + MORE, second)]
 
 
@@ -116,7 +120,8 @@ def test_a_second_turn_hits_on_the_other_prefill_engine(tmp_path, cold, transpor
         (packages_in(tmp_path) / package.name).symlink_to(package)
     with Pool(tmp_path) as pool, ExitStack() as stack:
         node, servers = pool.node("", 64), []
-        Path(node.path).unlink()  # Otherwise the engines would map its memory.
+        # Remove the Unix socket, so that the engines cannot use shared memory.
+        Path(node.path).unlink()
         for role in ("prefill", "prefill", "decode"):
             config = recipe(tmp_path, role, transport)
             if (first, role) == ("kvstore", "prefill"):
@@ -131,7 +136,8 @@ def test_a_second_turn_hits_on_the_other_prefill_engine(tmp_path, cold, transpor
             stack.callback(servers[-1].kill)
             servers[-1].wait()
         one, other, decode = servers
-        complete(other.url, MORE)  # Its first call of a node goes over TCP, while UCX connects.
+        # Warm up, because an engine's first call to a node uses TCP while UCX connects.
+        complete(other.url, MORE)
         until(lambda: usage(node).commits == 3, 60)
         until(lambda: all(path["state"] == "active" for path in ucx_paths(other)), 60)
         assert disaggregated(one, decode, cold[0][0]) == (0, cold[0][1])

@@ -1,4 +1,6 @@
-"""SGLang's real server over a cluster of two nodes (examples/sglang/serve_cpu.py has the fakes)."""
+"""Tests a real SGLang server on a two-node cluster, using the fakes in
+examples/sglang/serve_cpu.py.
+"""
 
 import json
 import os
@@ -26,8 +28,9 @@ from vllm_engine import MIB, Engine, prompts, usage
 from vllm_servers import conducted, metric
 
 pytestmark = NEEDS_PEERS
-PYTHON = ENGINES / "vllm/bin/python"  # SGLang needs that environment's packages.
-SGLANG = os.environ.get("KVSTORE_SGLANG", "sglang")  # a folder in KVSTORE_ENGINES
+PYTHON = ENGINES / "vllm/bin/python"  # SGLang needs the packages of the vLLM environment.
+# The value is the name of a folder in KVSTORE_ENGINES.
+SGLANG = os.environ.get("KVSTORE_SGLANG", "sglang")
 TIMEOUT_S = 2
 KEY = "an API key"
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -45,7 +48,7 @@ def ours(address):
 
 
 def post(url, body, method="POST"):
-    """The answer's body, and its headers."""
+    """Sends a JSON request, and returns the response's body and headers."""
     headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"}
     request = Request(url, json.dumps(body).encode(), headers, method=method)
     with urlopen(request, timeout=300) as answer:
@@ -98,7 +101,8 @@ def test_a_restarted_server_hits_and_outlives_frozen_and_killed_nodes(tmp_path, 
     with Server(tmp_path, models[0], backend) as second:
         warm = second.ready().generate(asked[0])
         assert (cold[0]["cached"], warm["cached"], warm["tokens"]) == (0, 288, cold[0]["tokens"])
-        assert len(set(warm["tokens"])) > 4  # so they depend on the KV
+        # Varied output tokens show that the answer depends on the KV.
+        assert len(set(warm["tokens"])) > 4
         until(lambda: metric(second.url, "sglang:prefetch_pgs_sum") == 18)
 
         with ExitStack() as frozen:
@@ -121,7 +125,8 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
     with Server(tmp_path, models[0], ours(address), *flags) as server:
         server.ready().generate(asked[0])
         assert "no answer" in server.log()
-        assert "shares pages only" not in server.log()  # No default counts as a setting.
+        # Default settings must not trigger the warning about restricted sharing.
+        assert "shares pages only" not in server.log()
         with NodeProcess(tmp_path, dram=256 * MIB, listen=[address]) as node:
             until(
                 lambda: server.generate(prompts(40, seed=time.time_ns())[0]) and commits([node]), 60
@@ -161,7 +166,7 @@ def test_a_server_starts_before_its_node_and_never_mixes_weights(tmp_path, model
             again = server.generate(asked[1])
             assert (again["cached"], again["tokens"]) == (288, tuned["tokens"])
 
-            # A trainer writes in place, as by RDMA. The checker overwrites the input norms.
+            # Imitate a trainer's RDMA write by letting the weight checker reset the input norms.
             kept = ["proj", "embed", "lm_head", "rotary", "post_attention", "model.norm"]
             post(f"{server.url}/flush_cache?timeout=30", {})
             post(f"{server.url}/begin_weight_update", {})
@@ -213,9 +218,10 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
         servers = [stack.enter_context(Server(tmp_path, CHAT_MODEL, backend)) for _ in range(2)]
         flags = [f"--engine={server.ready().url}" for server in servers]
         url, _ = stack.enter_context(conducted(tmp_path, *flags))
-        with ThreadPoolExecutor(2) as clients:  # The second comes while the first is computed.
+        # The second request arrives while the first is being computed.
+        with ThreadPoolExecutor(2) as clients:
             cold = list(clients.map(lambda i: time.sleep(i) or chat(texts[i]), range(2)))
-        time.sleep(7)  # Two rounds of health checks, each of which takes SGLang a second.
+        time.sleep(7)  # Wait for two rounds of health checks, each of which takes SGLang a second.
         warm = [chat(text) for text in reversed(texts)][::-1]
         assert cold[0][0] != cold[1][0]
         assert [(engine, said) for engine, _, said in warm] == [(e, said) for e, _, said in cold]
@@ -232,8 +238,9 @@ def test_the_conductor_routes_chats_by_cache_and_fails_over_to_a_hit(tmp_path, c
 @pytest.mark.ci
 @pytest.mark.parametrize("sglang", sorted({SGLANG, "sglang-0.5.23"}))
 def test_the_backend_moves_the_pages_of_sglangs_host_pools(tmp_path, sglang):
-    """What a CPU cannot compute with: sglang_pools.py runs in SGLang's Python."""
-    with NodeProcess(tmp_path, dram=32 * MIB, policy="lru") as node:  # One check knows its order.
+    """Runs sglang_pools.py in SGLang's Python, to cover pool types that a CPU cannot serve."""
+    # One of the checks relies on LRU eviction order.
+    with NodeProcess(tmp_path, dram=32 * MIB, policy="lru") as node:
         script, environment = (
             Path(__file__).with_name("sglang_pools.py"),
             environment_with(tmp_path, sglang),
@@ -271,7 +278,8 @@ def test_adaptive_keeps_whole_prompts_of_several_host_pools(tmp_path, model):
 def test_a_server_whose_host_pool_is_only_a_buffer_hits_what_left_its_gpu(
     tmp_path, cluster, models
 ):
-    asked, *others = prompts(300, *[900] * 6)  # They are more than the GPU's 4,096 tokens.
+    # Together, the other prompts overflow the GPU's cache of 4,096 tokens.
+    asked, *others = prompts(300, *[900] * 6)
     flags = ["--hicache-host-memory-mode=buffer_only", "--hicache-ratio=0.5"]
     with Server(tmp_path, models[0], ours(cluster.master.address), *flags) as server:
         cold = server.ready().generate(asked)

@@ -1,4 +1,4 @@
-"""An engine's private node starts wherever the engine does. No engine is needed."""
+"""Tests that an engine's private node starts in restricted environments. No engine is needed."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +23,8 @@ def assert_starts_and_stops():
 
 
 def test_in_a_sandbox_without_pidfds():
-    with ThreadPoolExecutor(1) as sandbox:  # The filter ends with this thread.
+    # Use a separate thread, so that the seccomp filter ends with it.
+    with ThreadPoolExecutor(1) as sandbox:
         sandbox.submit(forbid, "pidfd_open", "pidfd_send_signal").result()
         sandbox.submit(assert_starts_and_stops).result()
 

@@ -1,4 +1,4 @@
-"""When a load may pass the steps that are queued on a GPU. No engine is needed."""
+"""Tests when a KV load may overtake the steps queued on a GPU. No engine is needed."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which releases of an engine are accepted, and which releases and settings share blocks."""
+"""Tests which engine releases are accepted, and which releases and settings share blocks."""
 
 import enum
 import importlib

@@ -1,4 +1,4 @@
-"""How a request's limits are read. No engine is needed."""
+"""Tests the parsing of a request's load and offload limits. No engine is needed."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Engines with different splits into pipeline stages share KV: the library's part, without vLLM."""
+"""Tests, without vLLM, that engines with different pipeline-parallel splits share KV."""
 
 import pickle
 from contextlib import ExitStack
@@ -23,7 +23,7 @@ from kvstore.integrations.splits import (
 )
 
 B, PAGES, HEADS, HEAD_DIM, LATENT_WORDS = 16, 48, 4, 32, 300
-# The kind of each page table, and its layers, which alternate as vLLM's do.
+# Each model lists the KV kind and layers of its page tables, interleaved as in vLLM.
 MODELS = {
     "full": [("full", range(6))],
     "latent": [("latent", range(6))],
@@ -38,7 +38,7 @@ def name_of(layer):
 
 
 def stages_of(model, split):
-    """Each stage's groups, as its workers describe them."""
+    """Returns each stage's groups, as its workers describe them."""
     stages, first = [], 0
     for count in split:
         stages.append([])
@@ -58,7 +58,9 @@ def groups_of(model, split):
 
 
 def truth(kind, name, block, rank, ranks):
-    """Each word names its layer, block and place."""
+    """Returns a page's expected contents, in which each word encodes its layer, block and
+    position.
+    """
     shape = (LATENT_WORDS,) if kind in OPAQUE else (2, HEADS, B, HEAD_DIM)
     words = np.arange(np.prod(shape), dtype=np.uint32).reshape(shape)
     words += 1 + (block << 16) + (int(name.split(".")[2]) << 26)
@@ -119,7 +121,7 @@ class Engine:
         return self.splits.match_async(self.keys).wait()
 
     def begin_load(self, match, blocks, computed=0):
-        """Returns the blocks that come from each split."""
+        """Starts a load, and returns which blocks come from each pipeline split."""
         tables = [[page_of(held.table, block) for block in range(blocks)] for held in self.groups]
         hit = {"tokens": blocks * B, "tables": tables, "computed": computed * B}
         spans, others = pickle.loads(pickle.dumps((match.spans(**hit), match.other_loads(**hit))))
@@ -136,7 +138,7 @@ class Engine:
         }
 
     def load(self, match, blocks, computed=0):
-        """Checks every byte of every page."""
+        """Loads the matched blocks, and verifies every byte of every page."""
         sources = self.begin_load(match, blocks, computed)
         for worker in self.workers:
             worker.caches[0].fence()
@@ -158,7 +160,7 @@ def page_of(table, block):
 
 
 def named(model):
-    """A spec whose groups each engine replaces by its own."""
+    """Returns a spec with a placeholder group, which each engine replaces with its own groups."""
     return GroupSpec(model, groups=[KVGroup(block_bytes=64)])
 
 
@@ -179,7 +181,7 @@ def shared_node(tmp_path_factory):
         yield running
 
 
-# ---- another split's groups ----------------------------------------------------------------------
+# ---- deriving the KV groups of another pipeline split --------------------------------------------
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -249,7 +251,7 @@ def test_a_chain_alternates_between_splits_and_the_own_one_is_preferred(stack, s
     two = Engine(stack, store, model, (3, 3), [(6,)])
     for engine, blocks in ((two, (0, 3)), (one, (2, 5)), (two, (5, 6)), (one, (6, 7))):
         engine.save(range(*blocks))
-    one.save(range(8, 9))  # Nobody has block 7.
+    one.save(range(8, 9))  # Block 7 is never saved.
     assert one.match(9).longest() == two.match(9).longest() == 7 * B
     assert one.load(one.match(9), 7) == {0: [2, 3, 4, 6], 1: [0, 1, 5]}
     assert two.load(two.match(9), 7) == {0: [0, 1, 2, 5], 1: [3, 4, 6]}
@@ -281,7 +283,9 @@ def test_the_hit_is_the_longest_that_the_splits_can_serve_together(lost):
 
 
 def test_windows_of_a_long_prompt_are_found_after_a_gap(stack, store):
-    """Such a prompt's windows are asked only about the end of what the full group has."""
+    """For a long prompt, sliding-window blocks are looked up only near the full-attention
+    hit's end.
+    """
     one = Engine(stack, store, "window", (6,))
     two = Engine(stack, store, "window", (3, 3), [(6,)])
     two.save(range(4))

@@ -1,4 +1,4 @@
-"""The secondary tier's lookups, saves and loads, against a real node. No engine is needed."""
+"""Tests the secondary tier's lookups, saves and loads, against a real node. No engine is needed."""
 
 import logging
 from contextlib import closing
@@ -122,7 +122,7 @@ def test_lookups_and_failed_loads_count_in_the_hit_ratio(chunks):
 
 
 def test_a_named_prompt_is_planned_under_the_keys_of_its_saves():
-    """Agents whose prompts do not all fit hit nothing under LRU."""
+    """The agents' prompts exceed the pool, so LRU would get no hits."""
     spec = kvstore.BlockSpec("tier", block_bytes=4096)
     store = kvstore.open(spec, dram="2MiB", policy="adaptive")
     chunks = Chunks(

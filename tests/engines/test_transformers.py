@@ -1,4 +1,4 @@
-"""The prefix cache for transformers and the demo with it, in vLLM's Python, which has both."""
+"""Tests the transformers prefix cache and its demo, in vLLM's Python environment."""
 
 import json
 

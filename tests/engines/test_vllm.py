@@ -1,4 +1,4 @@
-"""Real vLLM over a real node: the same tokens, whoever computed them, and whatever breaks."""
+"""Tests that real vLLM on a real node generates the same tokens despite cache hits and faults."""
 
 import mmap
 import os
@@ -25,7 +25,7 @@ from vllm_engine import (
 )
 
 pytestmark = NEEDS_VLLM
-BLOCK = 32  # tokens
+BLOCK = 32  # The block size is in tokens.
 RELEASED = "8dadf6c"
 
 
@@ -56,7 +56,8 @@ def test_blocks_that_the_released_connector_wrote_to_an_ssd_still_hit(tmp_path):
         with Engine(tmp_path, kv_transfer_config=config, packages=released.parent) as old:
             cold = old.generate(asked, logits=True)
             until(lambda: usage(node).commits == 9, 60)
-            assert "KV is kept in the store" in old.log()  # the released connector's words
+            # Only the released connector logs this wording.
+            assert "KV is kept in the store" in old.log()
         assert node.stop() == 0
         node.start()
         with Engine(tmp_path, kv_transfer_config=config) as new:
@@ -66,7 +67,7 @@ def test_blocks_that_the_released_connector_wrote_to_an_ssd_still_hit(tmp_path):
 
 
 def test_engines_of_two_sizes_over_a_cluster(tmp_path):
-    """The blocks go over TCP, to two nodes, and one of these dies."""
+    """The blocks are replicated over TCP to two nodes, one of which then dies."""
     master = MasterProcess(tmp_path)
     nodes = [NodeProcess(tmp_path, dram=64 * MIB, master=master.address) for _ in range(2)]
     asked, extra = prompts(300), {"transport": "tcp", "replicas": 2}
@@ -135,7 +136,7 @@ def test_salts_adapters_and_embeddings_are_kept_apart(tmp_path, node):
             warm = engine.generate(asked, reset=True, **kind)
             assert (cold["cached"], warm["cached"], warm["tokens"]) == ([0], [192], cold["tokens"])
             answers.add(tuple(cold["tokens"][0]))
-    assert len(answers) == 5  # only a salt changes nothing
+    assert len(answers) == 5  # Every variant except the salt changes the answer.
 
 
 @pytest.mark.parametrize(
@@ -144,7 +145,8 @@ def test_salts_adapters_and_embeddings_are_kept_apart(tmp_path, node):
 def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, groups):
     publisher = {"enable_kv_cache_events": True, "endpoint": f"ipc://{tmp_path}/events"}
     options = {"model": model, "tensor_parallel_size": 2, "disable_log_stats": False}
-    options["prefix_cache_retention_interval"] = None  # vLLM keeps and announces all blocks, too
+    # Make vLLM's own cache also retain and announce every block.
+    options["prefix_cache_retention_interval"] = None
     options["extra"] = {"kv_events": "saves"}
     fields = ("group_idx", "kv_cache_spec_kind", "parent_block_hash", "block_hashes", "token_ids")
     with Engine(tmp_path, node.address, kv_events_config=publisher, **options) as engine:
@@ -164,12 +166,14 @@ def test_events_and_metrics_tell_what_reached_the_store(tmp_path, node, model, g
             assert len(stored["STORAGE"]) == groups
             assert sorted(stored["STORAGE"]) == sorted(stored["GPU"])
         engine.generate([long], reset=True)
-        counts, asked = engine.metrics(), 2 * (9 + 2 * (groups - 1))  # A window needs two blocks.
+        # A sliding-window group loads only two blocks.
+        counts, asked = engine.metrics(), 2 * (9 + 2 * (groups - 1))
         assert (counts["blocks_to_save"], counts["blocks_asked_for"]) == (2 * 9 * groups, asked)
         assert (counts["blocks_lost"], counts["saves_failed"]) == (0, 0)
         assert counts["saved_bytes"] == usage(node).taken_bytes
         assert counts["loaded_bytes"] == asked * counts["saved_bytes"] / counts["blocks_to_save"]
-        for name, count in (("load_seconds", 2), ("save_seconds", 4)):  # two ranks
+        # The counts are summed over two ranks.
+        for name, count in (("load_seconds", 2), ("save_seconds", 4)):
             assert (counts[name][0], 0 < counts[name][1] < 20) == (count, True)
         engine.log_stats()
         assert re.search(r"kvstore_loads=2, loaded_MiB=\d\.\d+, load_mean_ms=\d", engine.log())
@@ -191,7 +195,7 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
     asked = prompts(900, 700, 200, seed=2)
     held = [length // BLOCK * BLOCK for length in (900, 700, 200)]
     with Engine(tmp_path, node.address, model=model, extra={"load": load}) as engine:
-        cold = engine.generate(asked)  # nobody is there yet
+        cold = engine.generate(asked)  # The node is not running yet.
         assert "no answer from the store" in engine.log()
         node.start()
 
@@ -201,12 +205,13 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
             return answer
 
         until(lambda: again()["cached"] == held, 60)
-        for delay_s in np.linspace(0, 0.05, 8):  # killed before, during and after the load
+        # The delays kill the node before, during and after the load.
+        for delay_s in np.linspace(0, 0.05, 8):
             killer = threading.Timer(delay_s, node.kill)
             killer.start()
             again()
             killer.join()
-            node.start()  # with nothing
+            node.start()  # The node restarts empty.
             until(lambda: again()["cached"] == held, 60)
         with node.paused():
             answers, end = [], time.monotonic() + 3
@@ -214,7 +219,7 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
                 answers.append(again())
         assert all(answer["cached"] == [0, 0, 0] for answer in answers)
         typical_s = np.median([max(answer["steps_s"]) for answer in answers])
-        # A step that waited for a match would take 0.1 s. A busy machine may stretch a few.
+        # A step that blocked on a match would take 0.1 s; the median ignores machine noise.
         assert typical_s < 0.1
         until(lambda: again()["cached"] == held, 60)
 
@@ -225,7 +230,7 @@ def test_whatever_breaks_the_tokens_are_the_same(tmp_path, node, model, load):
 )
 @pytest.mark.parametrize("layerwise", [False, True])
 def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ranks, layerwise):
-    """Two requests begin alike; one block of that beginning is damaged, of one rank."""
+    """Two requests share a prefix, in which one rank's shard of one block is corrupted."""
     options = {"tensor_parallel_size": ranks, "disable_log_stats": False}
     common, *ends = prompts(460, 440, 440, seed=4)
     asked = [common + end for end in ends]
@@ -234,11 +239,12 @@ def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ran
         for _ in range(10):
             until(lambda: engine.generate([common], reset=True)["cached"] == [448], 60)
             spoil(node.pid)
-            # The first request keeps the engine busy, so that the two begin in one step.
+            # A filler request keeps the engine busy, so that the other two start in one step.
             first = engine.generate([*prompts(BLOCK - 1), *asked], reset=True)
             if engine.metrics()["blocks_lost"]:
                 break
-            node.restart()  # it has found the damage before the engine asked
+            # Try again, because the node found the corruption before the engine read the block.
+            node.restart()
         else:
             pytest.fail("no load failed")
         until(lambda: engine.generate(asked, reset=True)["cached"] == [896, 896], 60)
@@ -251,7 +257,7 @@ def test_what_was_computed_from_bad_blocks_is_not_kept(tmp_path, node, load, ran
 @pytest.mark.long
 @pytest.mark.parametrize(("model", "prefill_ranks"), [("llama", 1), ("gemma3", 2)])
 def test_disaggregated_prefill_and_decode(tmp_path, node, model, prefill_ranks):
-    """50 requests; the engine that computes prompts dies on the way, and the other takes over."""
+    """The prefill engine dies partway through 50 requests, and the decode engine takes over."""
     asked = prompts(*range(101, 601, 10), seed=3)
     with Engine(tmp_path, model=model) as alone:
         wanted = alone.generate(asked)["tokens"]

@@ -1,4 +1,4 @@
-"""The conductor finds the tokens that vLLM makes of an agent's request."""
+"""Tests that the conductor tokenises an agent's request exactly as vLLM does."""
 
 import json
 from urllib.request import Request
@@ -47,7 +47,9 @@ def test_a_converted_request_has_the_engines_tokens(url, path):
 
 
 def test_an_engine_that_can_renders_what_only_it_knows(tmp_path, url):
-    """vLLM describes a custom tool to the model in words of its own."""
+    """vLLM generates its own prompt text for a custom tool, which the conductor cannot
+    reproduce.
+    """
     path, tools = "/v1/responses", [{"type": "custom", "name": "patch"}]
     body = {"input": "Hello", "tools": tools, "max_output_tokens": 1}
     count = len(post(f"{url}{path}/render", body)["token_ids"])

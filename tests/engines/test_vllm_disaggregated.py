@@ -1,4 +1,4 @@
-"""Prefill and decode on different real engines, behind the conductor; and layer-wise transfer."""
+"""Tests disaggregated prefill and decode on real engines, and layer-wise KV transfer."""
 
 import json
 import subprocess
@@ -54,7 +54,8 @@ def ask_all(url, asked, **more):
     ],
 )
 def test_two_engines_give_the_tokens_of_one_also_when_one_dies(tmp_path, model, unit, extra):
-    asked = prompts(*range(260, 460, 4), seed=3)  # 50, and some of them end with a block
+    # Some of these 50 prompts end exactly on a block boundary.
+    asked = prompts(*range(260, 460, 4), seed=3)
     *later, last = prompts(*range(300, 430, 10), seed=4)
     with (
         deployed(tmp_path, model, extra=extra) as all_of,
@@ -97,7 +98,7 @@ def test_a_request_goes_on_when_blocks_a_node_or_the_decode_engine_are_missing(t
         prefill, decode = all_of.servers
         wanted = [each["tokens"] for each in ask_all(prefill.url, asked, cache_salt="alone")]
 
-        # As another router drives the connector. The announcement is ahead of its blocks.
+        # Imitate a third-party router, with a handover that is announced before its blocks exist.
         body = {"model": NAME, "prompt": asked[0], "max_tokens": 1, "cache_salt": "other"}
         body["kv_transfer_params"] = {"do_remote_decode": True, "remote_engine_id": None}
         headers = {"Content-Type": "application/json"}
@@ -164,7 +165,8 @@ def test_an_engine_whose_saves_fail_announces_nothing_until_one_succeeds(tmp_pat
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:deprecated")  # by the client, of the route for completions
+# OpenAI's client warns that the completions route is deprecated.
+@pytest.mark.filterwarnings("ignore:deprecated")
 def test_openais_client_works_through_the_conductor(tmp_path):
     options = {
         "enable_auto_tool_choice": True,
@@ -259,7 +261,7 @@ def test_layers_move_while_the_step_computes(tmp_path, node, model, load, cached
         assert "does not wait for each layer" not in engine.log()
     assert warm["cached"] == [cached]
     assert_same(warm, cold)
-    assert saved[0] == "layer"  # before the step's end
+    assert saved[0] == "layer"  # The first layer is saved before the step ends.
     assert "commit" in saved[saved.index("step ends") :]
     assert (loaded[0] == "wait_layer") == (load == "sync")
 

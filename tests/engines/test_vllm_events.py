@@ -1,4 +1,4 @@
-"""What a subscriber to real vLLM's KV events lists, beside what the engine's host holds."""
+"""Compares the blocks listed by real vLLM's KV events with those stored on the engine's host."""
 
 import time
 
@@ -10,15 +10,16 @@ pytestmark = [*NEEDS_VLLM, pytest.mark.long]
 
 
 class Subscriber:
-    """It keeps the store's blocks, as a router does."""
+    """Tracks the store's blocks from KV events, as a router does."""
 
     def __init__(self, engine):
         self.engine, self.blocks, self.on_gpu = engine, {}, {}
         time.sleep(1)  # ZeroMQ drops what is sent before a subscriber has connected.
 
     def listen(self):
-        time.sleep(0.5)  # An idle engine hears of the nodes ten times a second,
-        self.engine.generate([[5, 6, 7]], tokens=1)  # and tells it with its next request.
+        time.sleep(0.5)  # An idle engine polls the nodes ten times a second.
+        # The engine publishes pending events with its next request.
+        self.engine.generate([[5, 6, 7]], tokens=1)
         self.engine.settle()
         for event in self.engine.events():
             if event["type"] == "AllBlocksCleared":
@@ -64,7 +65,8 @@ def test_the_subscriber_lists_what_the_node_holds(tmp_path, model, options):
         )
 
         before = dict(subscriber.blocks)
-        engine.generate(prompts(300), tokens=1, reset=True)  # It loads, and all is told again.
+        # After the cache reset, the engine loads the prompt and announces all blocks again.
+        engine.generate(prompts(300), tokens=1, reset=True)
         subscriber.listen()
         assert subscriber.blocks == before
 

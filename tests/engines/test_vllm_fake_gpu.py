@@ -1,5 +1,7 @@
-"""The connector on the fake GPU: under vLLM's own CUDA start (vllm_gpu_rig.py), and under a real
-engine that computes on the CPU."""
+"""Tests the vLLM connector on the fake GPU.
+
+The tests use either vLLM's CUDA startup code (vllm_gpu_rig.py) or a real CPU engine.
+"""
 
 import functools
 from contextlib import ExitStack
@@ -61,7 +63,8 @@ def test_the_start_pins_a_clusters_nodes_on_its_host(rig_of, cluster):
     ("polls", "passes", "steps"),
     [
         (True, True, [1]),
-        (False, False, [4, 5]),  # Without polls it matters whether the copy ends before a launch.
+        # Without polling, the count depends on whether the copy ends before the next launch.
+        (False, False, [4, 5]),
         pytest.param(True, False, [3], marks=LONG),
         pytest.param(False, True, [2, 3], marks=LONG),
     ],
@@ -99,6 +102,7 @@ def test_an_engine_with_late_steps_on_a_nearly_full_gpu_gives_a_cold_runs_logits
     assert_same(warm, cold)
     assert started["faults"] == ended["faults"] == ""
     assert ended["direct bytes"] == metrics["saved_bytes"] + metrics["loaded_bytes"] > 0
-    assert started["free"] == ended["free"] == 254 * MIB  # The start has made all pins.
+    # GPU memory use stays constant, because all host memory was page-locked at startup.
+    assert started["free"] == ended["free"] == 254 * MIB
     assert 0 < metrics["pinned_bytes"] < metrics["mapped_bytes"] == 256 * MIB
     assert metrics["pin_gpu_bytes"] == 8 * MIB

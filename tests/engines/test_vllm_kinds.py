@@ -1,5 +1,8 @@
-"""Today's models and any kind of KV: vLLM's scheduler with patterned pages (vllm_rig.py), and real
-engines for the kinds that a CPU can compute."""
+"""Tests current model architectures and every kind of KV cache.
+
+The tests run vLLM's scheduler on synthetic pages (vllm_rig.py), and real engines for the kinds that
+a CPU can compute.
+"""
 
 import json
 from functools import partial
@@ -21,7 +24,7 @@ from kvstore.sim.model import model_bytes
 
 pytestmark = NEEDS_VLLM
 IN_CI = ("DeepSeek-V4", "DeepSeek-V4.1", "Kimi K3 as deployed", "Qwen3, DFlash", "made up")
-# These store each block of a window, of which vLLM's own cache keeps only some.
+# For these models the store keeps every sliding-window block, while vLLM's cache keeps only some.
 LONGER = ("Gemma 4", "gpt-oss", "Inkling", "Step5")
 
 
@@ -52,7 +55,7 @@ def test_a_second_engine_hits_as_vllms_own_cache_and_every_page_is_right(rig, la
 def test_a_context_parallel_writer_shares_only_with_its_like(rig, large_node):
     same = CASES["DeepSeek-V3, DCP 2"].options
     readers = [
-        {"block_size": 128},  # Its blocks have as many tokens as the writer's.
+        {"block_size": 128},  # This reader's blocks have as many tokens as the writer's.
         same | {"cp_kv_cache_interleave_size": 64},
         same,
     ]
@@ -99,4 +102,5 @@ def test_a_hit_ends_inside_a_block_as_in_vllms_own_cache(tmp_path, node):
     assert [each["cached"] for each in (*own, longer)] == [[480]] * 3
     assert [each["cached"] for each in (salted, other, limited)] == [[0], [384], [384]]
     assert_same(handed, own[0])
-    assert logits_differ_by(handed, salted) < 1  # A cold run in bfloat16 rounds in other places.
+    # The bound is loose because a cold run in bfloat16 rounds differently.
+    assert logits_differ_by(handed, salted) < 1

@@ -1,4 +1,4 @@
-"""`max_load_tokens` and `max_offload_tokens` of a request, on real vLLM."""
+"""Tests `max_load_tokens` and `max_offload_tokens` of a request, on real vLLM."""
 
 import pytest
 from vllm_engine import NEEDS_VLLM, Engine, assert_same, prompts, usage
@@ -25,7 +25,8 @@ def test_a_request_loads_and_saves_no_more_than_its_limits(tmp_path, node, model
         assert cached_and_stored(max_load_tokens=170) == (160, 288)
         assert cached_and_stored(max_offload_tokens=0) == (288, 288)
 
-        engine.generate([asked[0][:100]], reset=True)  # The limit counts from vLLM's own hit on.
+        # The limit counts only tokens beyond the hit in vLLM's own cache.
+        engine.generate([asked[0][:100]], reset=True)
         assert engine.generate(asked, params={"max_load_tokens": 64})["cached"] == [96 + 64]
 
 

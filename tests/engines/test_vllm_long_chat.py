@@ -1,4 +1,4 @@
-"""A long chat of real vLLM in a cluster that evicts, and that then loses a node."""
+"""Tests a long chat on real vLLM while the cluster evicts blocks and then loses a node."""
 
 import numpy as np
 import pytest
@@ -7,11 +7,11 @@ from pool import Pool, put
 from vllm_engine import NEEDS_VLLM, Engine, prompts
 
 pytestmark = [*NEEDS_VLLM, pytest.mark.long]
-BLOCK = 32  # tokens; such a block has 128 KiB
+BLOCK = 32  # A block of 32 tokens takes 128 KiB.
 
 
 def test_a_long_chat_keeps_its_prefix_and_saves_it_again_after_a_nodes_loss(tmp_path):
-    """The engine has the prefix in its own cache, so only its saves keep the head in the store."""
+    """The engine never loads the prefix, so only its saves protect the prefix from eviction."""
     (chat,) = prompts(270 * BLOCK)
     with Pool(tmp_path) as pool:
         nodes = [pool.node("", 96, policy="lru") for _ in range(2)]
@@ -25,7 +25,9 @@ def test_a_long_chat_keeps_its_prefix_and_saves_it_again_after_a_nodes_loss(tmp_
                 engine.settle()
 
             def loaded():
-                """The tokens that come from the store once the engine has forgotten the chat."""
+                """Resets the engine's cache, and returns how many tokens it then loads from
+                the store.
+                """
                 return engine.generate([chat], tokens=1, reset=True)["cached"][0]
 
             for number in range(1, 13):

@@ -1,4 +1,4 @@
-"""A LoRA adapter is known by the bytes that the workers have loaded, not by its folder."""
+"""Tests that a LoRA adapter is identified by the weights the workers loaded, not by its path."""
 
 import shutil
 from functools import partial
@@ -18,8 +18,9 @@ from vllm_engine import (
 )
 
 pytestmark = NEEDS_VLLM
-LORA = {"enable_lora": True, "max_num_batched_tokens": 64}  # A prompt takes several steps.
-OLD, NEW = 1, 2  # seeds of two trainings
+# The small batch size makes a prefill take several steps.
+LORA = {"enable_lora": True, "max_num_batched_tokens": 64}
+OLD, NEW = 1, 2  # These seeds produce two versions of the adapter.
 SHORT, OTHER = prompts(200, 200)
 LONG = SHORT + prompts(100, seed=1)[0]
 
@@ -41,7 +42,9 @@ class Served:
         return answer
 
     def check(self, prompt, seed, cached, **more):
-        """So many tokens are cached, and the answer is that of this training."""
+        """Asserts that `cached` tokens hit, and that the answer matches the adapter trained
+        with `seed`.
+        """
         answer = self.ask(prompt, **more)
         assert answer["cached"] == [cached]
         assert_same(answer, self.wanted[seed, tuple(prompt)], 1e-3)
@@ -71,7 +74,7 @@ def engine_and_node(tmp_path_factory):
 
 @pytest.fixture
 def sql(engine_and_node, tmp_path):
-    """The old training is in its folder, and neither the engine nor the store knows any adapter."""
+    """Returns the OLD adapter, written to disk but unknown to both the engine and the store."""
     engine, node = engine_and_node
     engine.remove_adapters()
     node.restart()
@@ -96,7 +99,7 @@ def test_files_that_are_rewritten_count_only_once_vllm_has_dropped_the_adapter(s
     sql.check(LONG, OLD, 192)
     other = Served(sql.engine, tmp_path / "other", lora_name="other", lora_int_id=2)
     other.train(3)
-    other.ask(SHORT)  # vLLM has room for one adapter.
+    other.ask(SHORT)  # This evicts `sql`, because vLLM has room for only one adapter.
     sql.check(LONG, NEW, 0)
     sql.check(LONG, NEW, 288)
     sql.train(OLD)
@@ -125,7 +128,9 @@ def test_a_request_with_load_inplace_gets_and_saves_the_new_adapters_kv(sql):
 
 
 def check_a_reload_during_a_request(sql):
-    """It begins with the old bytes, computes a step with the new ones, and ends with the old."""
+    """The request starts with the old weights, runs one step with the new, and ends with
+    the old.
+    """
     sql.engine.reload_adapter_at(adapter=sql.adapter, seeds={128: NEW, 192: OLD})
     assert logits_differ_by(sql.ask(LONG), sql.wanted[OLD, tuple(LONG)]) > 0.01
     sql.check(LONG, OLD, 128)
@@ -146,13 +151,15 @@ def test_a_request_that_waits_during_a_reload_gets_none_of_the_old_kv(sql):
 
 
 def test_what_a_cpu_computes_for_the_base_model_beside_an_adapter_is_not_saved(sql):
-    """Its kernels take the index -1, which means no adapter, for the last slot."""
+    """vLLM's CPU kernels mistake index -1, which means no adapter, for the last adapter slot."""
     engine, head = sql.engine, OTHER[:20]
     mixed = engine.generate([SHORT[:8], head], tokens=50, adapter=[sql.adapter, None])
     turn = head + mixed["tokens"][1] + OTHER[20:]
     wanted = engine.generate([turn], logits=16, salt="alone")
-    spoiled = engine.generate([turn], logits=16)  # from vLLM's own cache
-    assert logits_differ_by(spoiled, wanted) > 0.01 or RELEASE > 33  # Later runners do not.
+    # This request hits the corrupted KV in vLLM's own cache.
+    spoiled = engine.generate([turn], logits=16)
+    # vLLM releases after 0.33 do not have the bug.
+    assert logits_differ_by(spoiled, wanted) > 0.01 or RELEASE > 33
     after_reset = engine.generate([turn], logits=16, reset=True)
     assert after_reset["cached"] == [0]
     assert_same(after_reset, wanted, 1e-3)
@@ -174,7 +181,7 @@ def test_nobody_waits_for_a_handover_of_other_bytes(sql):
 
 
 def test_a_prefix_from_another_connector_is_not_saved_for_an_adapter(tmp_path, node):
-    """That one is a second store here. Most know an adapter only by its name."""
+    """Most connectors identify an adapter only by name. A second kvstore acts as one here."""
     with NodeProcess(tmp_path, dram=64 * MIB) as other:
         both = connector(connectors=[connector(other.address), connector(node.address)])
         both["kv_connector"] = "MultiConnector"
@@ -192,19 +199,21 @@ def test_what_is_computed_on_a_hit_in_vllms_own_cache_from_before_is_not_saved(s
     sql.train(NEW)
     mixed = sql.ask(LONG, reset=False, load_inplace=True)
     assert mixed["cached"] == [192]
-    assert logits_differ_by(mixed, sql.wanted[NEW, tuple(LONG)]) > 0.01  # as without a store
+    # vLLM gives this stale answer without a store too.
+    assert logits_differ_by(mixed, sql.wanted[NEW, tuple(LONG)]) > 0.01
     assert "vLLM's own prefix cache may answer with its old KV" in sql.engine.log()
-    sql.check(OTHER, NEW, 0, reset=False)  # It hits nothing there, so it is saved.
+    # This prompt misses vLLM's own cache, so its KV is fresh and is saved.
+    sql.check(OTHER, NEW, 0, reset=False)
     sql.check(OTHER, NEW, 192)
 
-    # After that reset, hits in vLLM's cache are right again.
+    # The previous check reset vLLM's cache, so hits in that cache are valid again.
     sql.check(SHORT, NEW, 0, reset=False)
     sql.check(LONG, NEW, 192, reset=False)
     sql.check(LONG, NEW, 288)
 
 
 def test_a_request_that_does_not_wait_for_the_digest_saves_nothing(sql, engine_and_node):
-    """vLLM schedules a request for the prompt's logprobs at once."""
+    """vLLM schedules a request with `prompt_logprobs` without waiting for the connector."""
     before = usage(engine_and_node[1]).commits
     sql.ask(SHORT, prompt_logprobs=True)
     assert usage(engine_and_node[1]).commits == before
@@ -233,7 +242,7 @@ def test_a_reload_during_a_request_and_a_restart(tmp_path, node, mode):
 
 @pytest.mark.parametrize("parallel", ["tensor_parallel_size", "pipeline_parallel_size"])
 def test_no_worker_saves_if_one_has_read_other_bytes(tmp_path, node, parallel):
-    """As on two hosts, of which only the first has the new files yet."""
+    """Simulates two hosts, of which only the first has the new adapter files."""
     with Engine(tmp_path, node.address, **LORA, **{parallel: 2}) as engine:
         sql, new = Served(engine, tmp_path / "sql"), Served(engine, tmp_path / "new")
         sql.train(OLD)

@@ -1,4 +1,4 @@
-"""What the store counts of real vLLM's requests, and the tier that vLLM is told."""
+"""Tests the store's hit statistics for real vLLM requests, and the tier it reports to vLLM."""
 
 import json
 import random
@@ -21,9 +21,8 @@ def test_hit_and_missed_tokens_add_up_to_the_prompts_whole_blocks(tmp_path, node
         params = engine.hand_over(first, {"do_remote_decode": True})
         engine.settle()
         assert engine.generate([first + second[:100]], reset=True)["cached"] == [288]
-        engine.generate(
-            [second], params=params | {"kvstore_tokens": 192}
-        )  # It asks again and again.
+        # The connector repeats its lookup while it waits for the handover.
+        engine.generate([second], params=params | {"kvstore_tokens": 192})
     demand = demand_at(node.address, b"")
     assert demand.hit_tokens == {"dram": 288, "ssd": 0}
     assert demand.missed_tokens["not_stored"] == 288 + 96 + 192 == demand.tokens - 288

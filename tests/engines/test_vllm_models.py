@@ -1,4 +1,4 @@
-"""Each kind of KV on a real vLLM: a fresh engine hits the store, and computes as a cold one."""
+"""Tests for each kind of KV that a fresh vLLM engine hits the store and matches a cold run."""
 
 from dataclasses import dataclass, field
 
@@ -7,27 +7,29 @@ from nodes import NodeProcess, until
 from vllm_engine import NEEDS_VLLM, RELEASE, Engine, assert_same, logits_differ_by, prompts, usage
 
 pytestmark = NEEDS_VLLM
-# Rounding in bfloat16 depends on the batch, and moves logits by tenths. Wrong KV moves them by 4.
+# Rounding in bfloat16 shifts logits by tenths, whereas wrong KV shifts them by about 4.
 BFLOAT16_ATOL = 1.0
 
 
 @dataclass
 class Kind:
-    """Cached tokens in each situation, and pages that hold three of the crowd's requests."""
+    """A model's expected cached tokens per scenario. `pages` is a cache size that fits 3
+    requests.
+    """
 
     model: str
-    same: int = 288  # of 300
-    whole: int = 224  # the first 256 of these
-    fork: int = 192  # the first 200, then others
-    second_turn: int = 256  # after 200 and an answer of 70
+    same: int = 288  # The same 300-token prompt is sent again.
+    whole: int = 224  # The prompt is cut to 256 tokens, a whole number of blocks.
+    fork: int = 192  # The prompt diverges after 200 tokens.
+    second_turn: int = 256  # The first turn had 200 prompt tokens and 70 output tokens.
     pages: int = 0
     bfloat16: bool = False
     options: dict = field(default_factory=dict)
 
 
-# A prompt leaves one snapshot of a state, at its last block boundary. A block has 64 tokens there.
+# Recurrent models save one state snapshot per prompt, at its last 64-token block boundary.
 STATE = {"same": 256, "whole": 0, "fork": 0, "second_turn": 192}
-if RELEASE >= 36:  # The fork leaves one too, and so does an answer.
+if RELEASE >= 36:  # From vLLM 0.36 on, forks and answers also leave snapshots.
     STATE |= {"whole": 192, "second_turn": 256}
 KINDS = {
     "llama": Kind("llama", whole=256, pages=31),
@@ -42,7 +44,7 @@ KINDS = {
 }
 
 
-# Another model of the same kind runs in CI, and test_vllm_lora.py has two stages there.
+# CI skips these models, because similar ones and test_vllm_lora.py cover the same features.
 LONG = ("mistral", "gpt-oss", "qwen3-next", "gemma3-two-stages")
 
 
@@ -86,7 +88,7 @@ def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
         assert warm["cached"] == [kind.whole or 192]
         check(warm, cold["whole"])
 
-        # Eight requests at once in memory for three: vLLM takes pages from some for the others.
+        # Eight concurrent requests in a cache that fits three force vLLM to preempt.
         warm = reader.generate(crowd, tokens=72, logits=16, reset=True)
         assert warm["preemptions"] > 0
         assert min(warm["cached"]) >= 192
@@ -98,7 +100,7 @@ def test_a_fresh_engine_hits_and_computes_as_a_cold_one(tmp_path, node, name):
         assert not node.running()
         assert reader.metrics()["blocks_lost"] > 0
 
-        # This comparison can fail: without one group's blocks the logits are far off.
+        # As a negative control, omitting one group's blocks must change the logits a lot.
         node.kill()
         node.start()
         until(lambda: reader.generate([base], reset=True)["cached"] == [kind.same], 60)
@@ -122,10 +124,10 @@ def test_an_engine_of_another_tensor_parallel_size_reads_it(tmp_path, node, mode
             reader.settle()
             assert (cold["cached"], warm["cached"]) == ([0], [288])
             assert_same(warm, cold)
-            assert usage(node).taken_bytes == stored[-1]  # a reader stores no copy of its own
-        assert stored[1] == 2 * stored[0]  # two ranks store as many bytes as one
+            assert usage(node).taken_bytes == stored[-1]  # A reader stores no copy of its own.
+        assert stored[1] == 2 * stored[0]  # Two ranks store as many bytes as one.
 
-        # A chat that went back and forth: each engine reads blocks of both sizes in one hit.
+        # When a chat alternates between the engines, one hit includes blocks of both TP sizes.
         longer = by_two + prompts(100, seed=1)[0]
         cold = one.generate([longer], logits=True, salt="cold")
         assert one.generate([longer], reset=True)["cached"] == [288]
@@ -137,8 +139,9 @@ def test_an_engine_of_another_tensor_parallel_size_reads_it(tmp_path, node, mode
 
 
 def hit_ratio_of_chats(folder, dram, **options):
-    """Ten chats of five turns, taken in turn by an engine that remembers none of them. Returns
-    the share of their tokens that came from the store, and the bytes that it holds at the end.
+    """Interleaves ten five-turn chats on an engine that caches none of them itself.
+
+    Returns the fraction of tokens loaded from the store, and the store's final size in bytes.
     """
     with (
         NodeProcess(folder, dram=dram) as node,

@@ -1,5 +1,6 @@
-"""The modes that vLLM runs on a GPU, on its CPU build: the order of its calls and its scheduling
-are the same there. An engine with the store must compute as one without.
+"""Tests that the store does not change vLLM's output in the modes that vLLM uses on a GPU.
+
+The tests run on the CPU build, which has the same call order and scheduling.
 """
 
 import shutil
@@ -23,15 +24,17 @@ from vllm_servers import Server, complete, metric
 
 pytestmark = NEEDS_VLLM
 ASYNC = {"prepare": "allow_async_scheduling", "async_scheduling": True}
-V2 = {"v2": True, **ASYNC}  # vLLM's default on a GPU
+V2 = {"v2": True, **ASYNC}  # These options are vLLM's default on a GPU.
 NGRAM = {"method": "ngram", "prompt_lookup_min": 1, "prompt_lookup_max": 3}
 EAGLE = {"method": "eagle", "model": "eagle"}
 MTP = {"method": "mtp"}
-EAGLE_HIT = 160 if RELEASE < 35 else 192  # of 200 tokens, as in vLLM's own cache
-MTP_HIT = 128 if RELEASE < 35 else 192  # of 200 tokens: where vLLM takes its snapshot
+# With EAGLE, a 200-token prompt hits this many tokens, as it does in vLLM's own cache.
+EAGLE_HIT = 160 if RELEASE < 35 else 192
+# With MTP, a 200-token prompt hits up to the token where vLLM takes its state snapshot.
+MTP_HIT = 128 if RELEASE < 35 else 192
 FP8 = {"dtype": "bfloat16", "kv_cache_dtype": "fp8", "kv_cache_memory_bytes": 1 << 20}
 FP8 |= {"prepare": "fake_fp8_attention_without_avx512"}
-BFLOAT16_ATOL = 1.0  # as in test_vllm_models.py
+BFLOAT16_ATOL = 1.0  # test_vllm_models.py explains this tolerance.
 
 
 def drafting(method, tokens=1):
@@ -40,8 +43,11 @@ def drafting(method, tokens=1):
 
 @dataclass
 class Mode:
-    """`hit`: of a prompt of 200 tokens. `pages` hold two of the crowd's requests, and 0 leaves the
-    crowd out."""
+    """An engine configuration to test.
+
+    `hit` is the expected number of cached tokens for a 200-token prompt. `pages` is a cache size
+    that fits two requests, for the preemption test; 0 skips that test.
+    """
 
     model: str
     options: dict = field(default_factory=dict)
@@ -110,7 +116,7 @@ def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
         assert check(engine.generate([base], **how), wanted[0]) == [mode.hit]
         assert check(engine.generate([fork], **how), wanted[1]) == [mode.hit]
 
-        # Four requests in memory for two: pages change hands while their saves and loads go on.
+        # Four requests share a cache that fits two, so pages are reassigned during saves and loads.
         preemptions = 0
         for warm in (False, True) if mode.pages else ():
             engine.settle()
@@ -121,7 +127,8 @@ def test_an_engine_with_the_store_computes_as_one_without(tmp_path, node, name):
         assert preemptions or not mode.pages
         assert engine.metrics()["blocks_lost"] == 0
 
-        engine.tamper(fault="leave_out_group", target=0)  # This comparison can fail.
+        # As a negative control, omitting one group's blocks must change the logits.
+        engine.tamper(fault="leave_out_group", target=0)
         assert logits_differ_by(engine.generate([base], **how), wanted[0]) > BFLOAT16_ATOL
         engine.tamper(fault="kill_node", target=node.pid)
         check(engine.generate([base], **how), wanted[0])
@@ -181,7 +188,7 @@ def test_data_parallel_replicas_hit_each_others_blocks(tmp_path, node):
         server.wait()
         for writer, prompt in enumerate(prompts(300, 300)):
             cold = complete(server.url, prompt, rank=writer)
-            until(lambda: usage(node).commits == 9 * (writer + 1), 60)  # noqa: B023 - called here
+            until(lambda: usage(node).commits == 9 * (writer + 1), 60)  # noqa: B023 - used at once
             warm = complete(server.url, prompt, rank=1 - writer)
             assert warm["usage"]["prompt_tokens_details"]["cached_tokens"] == 288
             assert warm["tokens"] == cold["tokens"]

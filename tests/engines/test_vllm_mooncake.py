@@ -1,4 +1,4 @@
-"""vLLM's own Mooncake connector, unchanged, over the compatible module and two nodes."""
+"""Runs vLLM's unmodified Mooncake connector on kvstore's compatible module, with two nodes."""
 
 import json
 
@@ -29,7 +29,8 @@ def test_a_new_engine_hits_and_computes_once_the_nodes_are_dead(tmp_path, cluste
         until(lambda: sum(usage(node).commits for node in cluster.nodes) >= 9, 60)
         first.settle()
         assert first.generate(asked, reset=True)["cached"] == [288]
-    options["environment"]["VLLM_MOONCAKE_STORE_SELECTIVE_LEASE"] = "1"  # It looks up by probes.
+    # This setting makes the connector use the probe calls for lookups.
+    options["environment"]["VLLM_MOONCAKE_STORE_SELECTIVE_LEASE"] = "1"
     with Engine(tmp_path, **options) as second:
         warm = second.generate(asked, logits=True)
         assert (cold["cached"], warm["cached"]) == ([0], [288])

@@ -1,4 +1,4 @@
-"""Real engines with different splits into pipeline stages hand prompts over, and share turns."""
+"""Tests that real engines with different pipeline splits hand over prompts and share chat turns."""
 
 from contextlib import ExitStack
 
@@ -55,7 +55,7 @@ def check_handovers(url, prefill, decode, single, seed):
     answers.append(complete(url, asked[-1], 70))
     assert (answers[-1]["prefill"], cached(answers[-1])) == (prefill.url, 352)
     until(lambda: metric(decode.url, "vllm:kvstore_handovers_total") == len(asked))
-    # The conductor sees a chain that alternates, so a short turn needs no prefill engine.
+    # The conductor matches blocks of both splits, so a short turn skips the prefill engine.
     asked.append(asked[-1] + answers[-1]["tokens"] + reply[:200])
     answers.append(complete(url, asked[-1], 70))
     assert (answers[-1]["prefill"], cached(answers[-1])) == (decode.url, 736)
@@ -70,7 +70,7 @@ def check_handovers(url, prefill, decode, single, seed):
 @pytest.mark.parametrize("model", ["llama", "gemma3"])
 @pytest.mark.parametrize(("writer", "reader"), [(2, 1), (1, 2)])
 def test_another_tenants_or_weights_namespace_is_a_miss(tmp_path, node, model, writer, reader):
-    """The same prompt is announced by two strangers, and at last by an engine like the reader."""
+    """Two incompatible engines hand over the same prompt, and then a compatible one does."""
     (prompt,) = prompts(300)
     own = BOTH | {"tenant": "alice", "weights": "first", "handover_s": 3600}
 
@@ -84,7 +84,8 @@ def test_another_tenants_or_weights_namespace_is_a_miss(tmp_path, node, model, w
                 params = prefill.hand_over(prompt, {"do_remote_decode": True})
                 prefill.settle()
             assert params["kvstore_tokens"] == 288
-            del params[REMOTE_CACHED]  # vLLM would report that count in place of its own.
+            # vLLM would report the prefill engine's cached count instead of its own.
+            del params[REMOTE_CACHED]
             answer = engine.generate([prompt], params=params, reset=True)
             assert answer["cached"] == [0 if other else 288]
         assert "the engines have different namespaces" in engine.log()

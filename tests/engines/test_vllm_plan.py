@@ -1,4 +1,4 @@
-"""`kvstore plan` counts for a model what a real vLLM saves through the connector."""
+"""Tests that `kvstore plan` predicts how many bytes real vLLM saves through the connector."""
 
 import json
 

@@ -1,4 +1,6 @@
-"""A request that waits in vLLM's queue has its blocks promoted from the SSD meanwhile."""
+"""Tests that a request that waits in vLLM's queue has its blocks promoted from the SSD
+meanwhile.
+"""
 
 import pytest
 from nodes import NodeProcess, until

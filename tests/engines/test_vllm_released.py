@@ -1,4 +1,4 @@
-"""The connectors of the releases and today's make the same keys, for each kind of model."""
+"""Tests that released connectors and the current one compute the same keys for each model kind."""
 
 import pytest
 from releases import package_of
@@ -6,11 +6,11 @@ from vllm_engine import NEEDS_VLLM, OLD_VLLM, RELEASE, Engine, assert_same, conn
 from vllm_models import IMAGE
 
 pytestmark = [*NEEDS_VLLM, pytest.mark.long]
-OLDER = ("0.2.0", "0.3.0")  # They run only on the vLLMs of their time.
+OLDER = ("0.2.0", "0.3.0")  # These kvstore releases run only on older vLLM versions.
 IN_CI = ("window", "latent", "state")
 (TEXT,) = prompts(300)
 DRAFT = {"method": "eagle", "model": "eagle", "num_speculative_tokens": 1}
-# The engine's options, and requests with the tokens that they must find.
+# Each entry holds engine options, and requests with their expected numbers of cached tokens.
 KINDS = {
     "full": (
         {"model": "llama", "enable_prompt_embeds": True},
@@ -70,7 +70,9 @@ def test_todays_engine_hits_what_a_release_has_saved(tmp_path, node, release, ki
     ],
 )
 def test_an_adapters_blocks_hit_if_their_keys_cover_its_bytes(tmp_path, node, release, cached):
-    """Keys of 0.2.0 had the adapter's name and path, so any of these blocks may be another's."""
+    """Version 0.2.0 keyed adapters by name and path only, so its adapter blocks cannot be
+    trusted.
+    """
     with engine_of(release, tmp_path, node.address, enable_lora=True) as old:
         adapter = {"lora_name": "sql", "lora_int_id": 1, "lora_path": str(tmp_path / "sql")}
         old.train(folder=adapter["lora_path"], seed=1)

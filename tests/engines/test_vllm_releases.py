@@ -26,7 +26,7 @@ ADVICE = r"; install vLLM 0\.3[12] to 0\.36, or a kvstore that is tested with yo
 
 
 def start(python, role, **more):
-    """The refusal of that adapter; empty if it starts."""
+    """Starts the connector or tier for `role`. Returns its error message, or "" on success."""
     folder = python.make(model="llama")
     return python.check(function="start_adapter", folder=folder, role=role, **more)
 
@@ -92,7 +92,7 @@ def test_release_0_30_is_refused(tmp_path, role):
 
 
 def test_extra_keys_without_tags_are_refused(tmp_path):
-    """An adapter's digest would not enter its keys."""
+    """Without tags, the connector could not put a LoRA adapter's digest into the keys."""
     with Engine(tmp_path, model=None) as python:
         python.check(function="drop_tags")
         assert "has no tag 'lora'" in start(python, "SCHEDULER")
@@ -127,7 +127,7 @@ def test_a_handover_works_between_engines_that_differ_in_all_but_the_kv(tmp_path
 
 
 def test_a_model_whose_prompt_attends_to_later_tokens_is_refused(tmp_path, node):
-    """From 0.35 on the specs of its layers no longer say so."""
+    """From vLLM 0.35 on, the layers' KV specs no longer show that attention is non-causal."""
     with pytest.raises(EngineFailed, match=r"kvstore\.errors.*its attention is non-causal"):
         Engine(tmp_path, node.address, model="hrm", load_format="dummy", max_model_len=128)
 

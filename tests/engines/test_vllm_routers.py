@@ -1,4 +1,6 @@
-"""Real routers follow the KV events of two real engines, each with a node on a host of its own."""
+"""Tests that real routers follow the KV events of two real engines, each with a node on a
+host of its own.
+"""
 
 import json
 import subprocess
@@ -23,7 +25,7 @@ CHATS = 20
 
 
 def start_script(pool, python, script, *words):
-    """Returns what gives the script a line of JSON, and takes a line from it."""
+    """Starts a script. Returns a function that sends it a line of JSON and reads a line back."""
     words = [python, Path(__file__).with_name(script), *words]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     process = pool.enter_context(subprocess.Popen(words, env=vllm_environment(), **pipes))
@@ -38,7 +40,7 @@ def start_script(pool, python, script, *words):
 
 
 def difference(node, spec, listed):
-    """The share of the node's blocks by which a subscriber's list differs from them."""
+    """Returns how much a subscriber's block list differs from the node's, as a fraction."""
     with kvstore.connect(node.address, spec, transport="tcp", timeout_s=10) as store:
         held = {each.key for each in store.list()}
         return len(held ^ {store.keys(tokens)[-1] for tokens in listed}) / len(held)
@@ -67,7 +69,8 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         nodes, servers, endpoints = [], [], []
         for host in ("near", "far"):
             nodes.append(pool.node(host, 32))
-            events = {"enable_kv_cache_events": True, "endpoint": "tcp://*:0"}  # on VLLM_HOST_IP
+            # The wildcard endpoint binds to VLLM_HOST_IP.
+            events = {"enable_kv_cache_events": True, "endpoint": "tcp://*:0"}
             server = Server(
                 tmp_path,
                 "llama",
@@ -97,11 +100,12 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
                         url, prompts(900, seed=seed + number + 50 * urls.index(url))[0], 1, **more
                     )
 
-        flood(1000, 10)  # The nodes are full.
+        flood(1000, 10)  # Fill the nodes.
         chats = [(urls[number % 2], prompts(330, seed=number)[0]) for number in range(CHATS)]
         for url, prompt in chats:
             complete(url, prompt, 1)
-        flood(2000, 3, kv_transfer_params={"max_offload_tokens": 0})  # The engines have forgotten.
+        # Push the chats out of the engines' own caches, without writing to the store.
+        flood(2000, 3, kv_transfer_params={"max_offload_tokens": 0})
         assert all(node["free_bytes"] == 0 for node in pool.states().values())
         time.sleep(1)
 
@@ -119,8 +123,9 @@ def test_later_turns_go_to_the_host_that_holds_them(tmp_path):
         (namespace,) = call(pool.master.address, b"", {"do": "list"}, 10)["namespaces"]
         spec = kvstore.BlockSpec.described(namespace["spec"])
         for url, node, subscriber in zip(urls, nodes, subscribers, strict=True):
-            time.sleep(0.5)  # An idle engine hears of its node ten times a second,
-            complete(url, [5, 6, 7], 4)  # and announces that with its next request.
+            time.sleep(0.5)  # An idle engine polls its node ten times a second.
+            # The engine publishes pending events with its next request.
+            complete(url, [5, 6, 7], 4)
             differs = difference(node, spec, json.loads(subscriber(None)))
             print(f"a subscriber's list differs from its node's blocks by {differs:.1%}")
             assert differs <= 0.05

@@ -1,5 +1,6 @@
-"""No wrong answer and no dead engine in ordinary use: weights that change, images, unusual forms of
-KV, and models that cannot be cached.
+"""Tests that the connector causes no wrong answers or engine crashes in risky situations.
+
+The cases are weight updates, images, unusual KV formats, and models that cannot be cached.
 """
 
 import threading
@@ -61,9 +62,9 @@ def test_new_weights_get_neither_the_old_kv_nor_the_old_keys(tmp_path, node):
         old = engine.generate([known], logits=True)
         assert logits_differ_by(old, wanted) > 2
         engine.llm(call="collective_rpc", method="reload_weights", kwargs={"weights_path": folder})
-        # Until it is reset, vLLM answers from its own cache. That KV must not reach the store.
+        # vLLM serves stale KV from its own cache until a reset, and that KV must not be saved.
         assert engine.generate([known])["cached"] == [288]
-        for cached in (0, 288):  # this reset does not reach the connector
+        for cached in (0, 288):  # The connector is not notified of this cache reset.
             new = engine.generate([known], logits=True, reset=True)
             assert new["cached"] == [cached]
             assert_same(new, wanted)
@@ -97,7 +98,9 @@ def test_a_reset_or_a_sleep_forgets_the_store_unless_the_weights_are_fixed(
 
 
 def test_an_engine_sleeps_only_after_its_saves(tmp_path, node):
-    """On a GPU, sleep unmaps the pages. A frozen node keeps a save open here."""
+    """On a GPU, sleep unmaps pages that a save may be reading. A frozen node keeps a save
+    pending.
+    """
     first, second = prompts(300, 300)
     options = {"tensor_parallel_size": 2, "extra": {"timeout_s": 120}}
     with Engine(tmp_path, node.address, **options) as engine:
@@ -105,7 +108,7 @@ def test_an_engine_sleeps_only_after_its_saves(tmp_path, node):
         engine.tamper(fault="freeze_node", target=node.pid)
         engine.generate([second], tokens=1)
         assert engine.transfers_under_way() == 2
-        assert engine.has_work()  # so a server, which steps until it has none, does not sleep yet
+        assert engine.has_work()  # A server sleeps only when its engine has no work left.
         thaw = threading.Timer(1, node.resume)
         thaw.start()
         engine.llm(call="sleep")
@@ -121,7 +124,7 @@ def test_the_v2_runner_zeroes_a_page_only_after_its_fence(tmp_path):
 
 @pytest.mark.parametrize("layerwise", [False, True])
 def test_a_step_that_raises_saves_nothing(tmp_path, node, layerwise):
-    """vLLM asks for the step's saves also when the GPU's memory has run out between two layers."""
+    """vLLM requests a step's saves even if the step ran out of GPU memory between two layers."""
     with Engine(tmp_path, node.address, extra={"layerwise": layerwise}) as engine:
         engine.generate(prompts(100))
         engine.fail_last_layer()
@@ -166,9 +169,9 @@ def test_settings_that_change_the_kv_change_the_keys(tmp_path):
 @pytest.mark.parametrize("hashed", [True, False], ids=["hashed", "counted"])
 def test_another_requests_image_is_never_served(tmp_path, node, hashed):
     before, after = prompts(70, 100)
-    asked = [[*before, IMAGE, *after]]  # 234 tokens
+    asked = [[*before, IMAGE, *after]]  # The prompt expands to 234 tokens.
     options = {"model": "llava", "skip_tokenizer_init": False}
-    if not hashed:  # each process then calls its first image by the same name
+    if not hashed:  # Without hashing, every process gives its first image the same identifier.
         options |= {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
     with Engine(tmp_path, node.address, **options) as first:
         one = first.generate(asked, image=1, logits=True)
@@ -203,7 +206,7 @@ def test_blocks_made_of_smaller_kernel_blocks_are_shared_with_whole_ones(tmp_pat
 @pytest.mark.parametrize("form", ["bfloat16", "fp8", "per-token-head", "nvfp4", "fp8-mla"])
 def test_the_layouts_of_a_gpu_share_plain_blocks_and_keep_packed_ones_apart(tmp_path, form):
     layouts = [[name, None] for name in ("LBNHC", "LBHNC", "LHBNC", "BLHNC", "BLNHC", "BHLNC")]
-    layouts += [["LBNHC", 16], ["LBHNC", 8]]  # with kernel blocks
+    layouts += [["LBNHC", 16], ["LBHNC", 8]]  # These layouts split pages into kernel blocks.
     with Engine(tmp_path, model=None) as python:
         for layout in layouts:
             assert python.check(function="crosses", form=form, writer=layout, reader=layout)

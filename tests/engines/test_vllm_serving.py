@@ -1,4 +1,6 @@
-"""vLLM as the manual starts it: by the shortest configuration, as a server, from a hub."""
+"""Tests vLLM as the manual starts it: with minimal configuration, as a server, and from a
+model hub.
+"""
 
 import hashlib
 import json
@@ -45,11 +47,11 @@ SERVER += [
     "--kv-cache-memory-bytes",
     str(64 * MIB),
 ]
-MODEL = "distilbert/distilgpt2"  # from a model hub: 350 MB
+MODEL = "distilbert/distilgpt2"  # This model is a 350 MB download.
 
 
 def private_nodes(folder):
-    """The processes of nodes whose socket is in this folder."""
+    """Returns the process ids of the nodes whose sockets are in `folder`."""
     found = []
     for path in folder.glob("kvstore/*.sock"):
         with socket.socket(socket.AF_UNIX) as client:
@@ -66,7 +68,7 @@ def ended(pid):
 
 @pytest.fixture
 def sockets(tmp_path_factory):
-    """A folder with a short name, for the sockets of private nodes."""
+    """Returns a folder with a short name, for the sockets of private nodes."""
     return tmp_path_factory.mktemp("run")
 
 
@@ -79,7 +81,7 @@ def test_all_ranks_share_a_private_node_whose_ssd_outlives_a_killed_engine(tmp_p
         cold = first.generate(asked, logits=True)
         assert first.generate(asked, reset=True)["cached"] == [288]
         (node,) = private_nodes(sockets)
-        first.kill_children()  # as a server does when it stops
+        first.kill_children()  # A vLLM server also kills its children when it stops.
         first.close(kill=True)
     until(lambda: ended(node), 60)
     with Engine(tmp_path, **options) as second:
@@ -126,7 +128,7 @@ def test_it_works_beside_another_connector(tmp_path, node):
     with Engine(tmp_path, kv_transfer_config=both) as engine:
         cold = engine.generate(asked, logits=True)
         warm = engine.generate(asked, logits=True, reset=True)
-        # NIXL answers with the convention's names, and vLLM ends if two connectors use one.
+        # NIXL returns the standard parameters, and vLLM exits if two connectors return one.
         assert engine.hand_over(asked[0], {"do_remote_decode": True}) is None
         params = engine.hand_over(asked[0], {"do_remote_decode": True, "kvstore_node": ""})
         assert (params.pop("kvstore_tokens"), list(params)) == (288, ["kvstore_namespace"])
@@ -136,7 +138,7 @@ def test_it_works_beside_another_connector(tmp_path, node):
 
 @contextmanager
 def mock_hub(files):
-    """The few routes of a model hub by which vLLM downloads one repository; yields its URL."""
+    """Serves the model hub routes that vLLM needs to download one repository. Yields the URL."""
     commit = "1" * 40
     digests = {name: hashlib.sha1(content).hexdigest() for name, content in files.items()}
     tree = [{"type": "file", "path": n, "size": len(files[n]), "oid": digests[n]} for n in files]
@@ -170,7 +172,7 @@ def mock_hub(files):
 
 @contextmanager
 def served(folder, name, command, environment):
-    """OpenAI's API by processes of its own: its URL once it answers, and a call to signal all."""
+    """Starts an OpenAI API server. Yields its URL and a function that signals its processes."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = str(probe.getsockname()[1])
@@ -223,20 +225,21 @@ def test_a_server_of_a_model_named_by_its_repository(tmp_path, sockets):
             "HF_ENDPOINT": hub,
             "HF_HOME": str(tmp_path / "hub"),
             "XDG_RUNTIME_DIR": str(sockets),
-            "VLLM_SERVER_DEV_MODE": "1",  # for its routes /sleep and /wake_up
+            "VLLM_SERVER_DEV_MODE": "1",  # Development mode enables /sleep and /wake_up.
             "TORCHDYNAMO_DISABLE": "1",
         }
         with served(tmp_path, "server", command, environment) as (url, kill):
             log = tmp_path / "server.log"
             until(lambda: "in a private node with up to 4 GiB" in log.read_text(), 60)
             cold = json.loads(post(f"{url}/v1/completions", body))
-            for route in ("sleep", "wake_up"):  # vLLM forgets its own cache
+            for route in ("sleep", "wake_up"):  # Sleeping clears vLLM's own cache.
                 post(f"{url}/{route}", {})
             warm = json.loads(post(f"{url}/v1/completions", body))
             (node,) = private_nodes(sockets)
             kill(signal.SIGINT)
             until(lambda: ended(node), 60)
-    assert warm["usage"]["prompt_tokens_details"]["cached_tokens"] == 256  # in blocks of 128
+    # The hit is rounded down to 128-token blocks.
+    assert warm["usage"]["prompt_tokens_details"]["cached_tokens"] == 256
     assert warm["choices"][0]["token_ids"] == cold["choices"][0]["token_ids"]
 
 
@@ -249,7 +252,8 @@ def test_the_readmes_steps_show_a_hit_from_the_store(tmp_path, sockets):
     environment["PATH"] = f"{Path(PYTHON).parent}:{environment['PATH']}"
     with Program(tmp_path, ["bash", "-c", f"{script}\nwait"], environment) as shell:
         shell.wait_for("kvstore_loads=1, loaded_MiB=")
-        shell.wait_for('"cached_tokens":640')  # The answer may end after that line.
+        # The response may be printed after the log line above.
+        shell.wait_for('"cached_tokens":640')
     cached = re.compile('"cached_tokens":([0-9]+)')
     assert cached.findall(shell.log()) == cached.findall(steps) == ["0", "640"]
 
@@ -270,7 +274,7 @@ def test_a_trained_model_gives_the_same_text_on_a_hit(tmp_path):
 
 @pytest.mark.long
 def test_the_conductor_loses_no_request_when_an_engine_dies(tmp_path):
-    """It stands before two real engines; one is killed while requests come."""
+    """The conductor fronts two real engines, one of which is killed under load."""
     conductor = [sys.executable, "-m", "kvstore", "conductor", "serve", "--explain"]
     conductor += ["--listen", "127.0.0.1:PORT"]
     begun = []

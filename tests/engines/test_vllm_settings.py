@@ -1,4 +1,4 @@
-"""Settings and environment variables keep engines apart only if they can change the KV."""
+"""Tests that settings and environment variables prevent KV sharing only if they affect the KV."""
 
 import shutil
 from functools import partial
@@ -18,7 +18,7 @@ from vllm_engine import (
 pytestmark = NEEDS_VLLM
 ROUTING = {"VLLM_MOE_ROUTING_SIMULATION_STRATEGY": "uniform_random"}
 (TEXT,) = prompts(300)
-# A model, the writer's options, and the settings of `Settings.tested` that these change.
+# Each entry is (model, writer's options, the settings in `Settings.tested` that they change).
 NEUTRAL = {
     "scheduling": (
         "llama",

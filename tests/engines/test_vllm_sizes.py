@@ -1,4 +1,4 @@
-"""What a real engine makes of its own cache's size, and what it says of the store's."""
+"""Tests how a real engine sizes its store from its own cache, and what it logs about both sizes."""
 
 import re
 
@@ -10,7 +10,7 @@ TOO_SMALL = "will hardly ever hit"
 
 
 def started(folder, **options):
-    """Returns the log, and how many times the tokens that vLLM itself logs the store holds."""
+    """Starts an engine. Returns its log, and the store's capacity as a multiple of vLLM's cache."""
     with Engine(folder, **options) as engine:
         engine.generate(prompts(40), tokens=1)
         log = engine.log()

@@ -1,4 +1,4 @@
-"""The store as a secondary tier of real vLLM's offloading, whose copies are numpy's here."""
+"""Tests the store as a secondary tier of real vLLM's offloading, with numpy doing the copies."""
 
 import pytest
 from nodes import until
@@ -20,7 +20,7 @@ MODELS = ["llama", "gemma3"]
 
 
 def answer(engine, prompt, **more):
-    """With nothing in vLLM's GPU cache. All its chunks have been saved when this returns."""
+    """Generates with an empty GPU cache, and waits until all chunks have been saved."""
     given = engine.generate([prompt], logits=True, reset=True, **more)
     engine.settle()
     return given
@@ -55,7 +55,8 @@ def test_a_fresh_engine_hits_with_a_cold_runs_logits(tmp_path, node, model, extr
     with Engine(tmp_path, **options) as second:
         assert_hit(second, long[:300], hit, cold)
         assert_hit(second, long, hit, cold_long)
-    with Engine(tmp_path, **options) as third:  # Its chain has chunks of both.
+    # The third engine hits chunks that both earlier engines saved.
+    with Engine(tmp_path, **options) as third:
         assert_hit(third, long, hit + 192, cold_long)
 
 
@@ -66,7 +67,8 @@ def test_other_weights_tenants_and_layouts_miss(tmp_path, node):
         usual,
         offloading(tier(node.address, model="llama")) | {"model": "llama-tuned"},
         offloading(tier(node.address, tenant="other")),
-        usual | {"tensor_parallel_size": 2},  # Its chunks have the same size and hashes.
+        # With TP 2, chunks have the same size and hashes but a different layout.
+        usual | {"tensor_parallel_size": 2},
     ):
         with Engine(tmp_path, **options) as engine:
             assert answer(engine, asked)["cached"] == [0]
@@ -157,7 +159,9 @@ def test_several_hosts_and_weak_hashes_are_refused(tmp_path):
 
 
 def test_chunks_are_saved_as_chains_behind_their_prefix(tmp_path):
-    """A chunk has two hashes of 16 tokens. The last key is a prompt's partial tail."""
+    """A chunk spans two 16-token hashes. The last key is a partial chunk at the end of the
+    prompt.
+    """
     with Engine(tmp_path, model=None) as python:
         full, window = (
             python.check(function="tier_chains", ends=[192, 96, 208, 128], window=window)

@@ -1,4 +1,4 @@
-"""docs/tutorial.md, followed word for word but for its ports and its installation."""
+"""Runs the commands of docs/tutorial.md verbatim, except for port numbers and installation."""
 
 import os
 import re
@@ -44,7 +44,7 @@ def follow(folder: Path, sections: str, environment: dict[str, str], *pythons: s
 
 
 def _words(output: str) -> str:
-    """Without its spacing, and with the rows of nodes in the order of their ports."""
+    """Normalises the whitespace in `output`, and sorts its node rows by port."""
     lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
     rows = [line for line in lines if " 127.0.0.1:" in line]
     by_port = iter(sorted(rows, key=lambda row: row.partition(":")[2]))

@@ -1,4 +1,4 @@
-"""Replicas of a training run share KV after a weight update, and never that of other weights."""
+"""Tests that replicas of a training run share KV after an update, but only for equal weights."""
 
 import pytest
 from vllm_engine import NEEDS_VLLM, Engine, assert_same, logits_differ_by, prompts, usage
@@ -79,7 +79,7 @@ def test_kv_from_across_or_before_an_update_is_stored_under_no_version(tmp_path,
 
 def test_an_image_that_the_old_weights_have_encoded_is_not_stored_under_the_new(tmp_path, node):
     before, after = prompts(70, 100)
-    asked = [[*before, IMAGE, *after]]  # 234 tokens
+    asked = [[*before, IMAGE, *after]]  # The prompt expands to 234 tokens.
     options = {"model": "llava", "skip_tokenizer_init": False, "extra": {"run": "a"}}
     with Engine(tmp_path, node.address, **options) as engine:
         engine.generate(asked, image=1)

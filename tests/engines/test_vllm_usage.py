@@ -1,4 +1,6 @@
-"""Behind the conductor, real engines give the `usage` that one engine gives, on each route."""
+"""Tests that engines behind the conductor report the same `usage` as a single engine on
+each route.
+"""
 
 import json
 from urllib.request import Request, urlopen
@@ -14,7 +16,8 @@ CASES = [
     (route, stream, n)
     for route in ("chat/completions", "completions", "responses", "messages")
     for stream in (False, True)
-    for n in ((1, 2) if route.endswith("completions") else (1,))  # The others have no `n`.
+    # Only the completion routes take `n`.
+    for n in ((1, 2) if route.endswith("completions") else (1,))
 ]
 
 
@@ -35,7 +38,7 @@ def body_of(route, stream, n, text):
 
 
 def usages(url, route, body):
-    """All that an answer has, in order."""
+    """Sends a request, and returns all `usage` objects of the response in order."""
     headers = {"Content-Type": "application/json"}
     with urlopen(
         Request(f"{url}/v1/{route}", json.dumps(body).encode(), headers), timeout=600
@@ -49,7 +52,7 @@ def usages(url, route, body):
 
 
 def all_usages(url, salt):
-    """Of each case, for a new prompt and for one that continues it."""
+    """Returns each case's `usage` objects, for a new prompt and for one that extends it."""
     found = {
         (*case, turn): usages(
             url, case[0], body_of(*case, STORY * 7 * turn) | {"cache_salt": f"{salt} {number}"}
@@ -57,8 +60,8 @@ def all_usages(url, salt):
         for number, case in enumerate(CASES)
         for turn in (1, 2)
     }
-    # Without streaming, vLLM reports the cached tokens of whichever choice ends last. The second
-    # choice finds all of the first one's blocks, so that count is replaced by the first choice's.
+    # Without streaming, vLLM reports the cached tokens of whichever choice finishes last.
+    # The second choice hits all of the first one's blocks, so substitute the first one's count.
     details = "prompt_tokens_details"
     for (route, stream, n, turn), (usage, *_) in found.items():
         whole = (usage.get("prompt_tokens", 0) - 1) // 32 * 32

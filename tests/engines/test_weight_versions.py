@@ -1,4 +1,4 @@
-"""Which engines have the same keys after their weights have changed. No engine is needed."""
+"""Tests which engines have the same keys after their weights have changed. No engine is needed."""
 
 from unittest import mock
 

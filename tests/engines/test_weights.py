@@ -1,4 +1,4 @@
-"""What names a model in its blocks' keys (integrations/weights.py)."""
+"""Tests how a model's weights are identified in block keys (integrations/weights.py)."""
 
 import pytest
 

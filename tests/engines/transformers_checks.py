@@ -1,4 +1,6 @@
-"""Checks of the prefix cache on tiny models. They run in vLLM's Python, by `Engine.check`."""
+"""Checks the transformers prefix cache on tiny models. `Engine.check` runs these in vLLM's
+Python.
+"""
 
 import os
 import signal
@@ -28,9 +30,10 @@ def prompt(length, seed=0):
 
 
 def answer(cache, model, ids, atol=1e-3, salt=b"", **more):
-    """The cached tokens. The answer is the model's own, also by its logits."""
+    """Asserts that the cache changes neither tokens nor logits. Returns the cached token count."""
     how = {"attention_mask": torch.ones_like(ids), **GREEDY, **WITH_LOGITS, **more}
-    ours = cache.generate(ids, salt=salt, **how)  # first, since the next call resets the model
+    # Run the cache first, because a plain `generate` resets the model's state.
+    ours = cache.generate(ids, salt=salt, **how)
     plain = model.generate(ids, **how)
     assert torch.equal(ours.sequences, plain.sequences)
     torch.testing.assert_close(ours.logits, plain.logits, atol=atol, rtol=0)
@@ -42,10 +45,11 @@ def hits_give_the_same_logits(name):
     with PrefixCache(model, dram="64MiB") as cache:
         assert (answer(cache, model, ids), cache.last) == (0, Reuse(200, 0, 208))
         assert (answer(cache, model, ids), cache.last) == (192, Reuse(200, 192, 0))
-        assert answer(cache, model, ids[:, :160]) == 144  # The last token is computed.
+        # The last block is not loaded, because the last token must be computed.
+        assert answer(cache, model, ids[:, :160]) == 144
         assert answer(cache, model, torch.cat([ids[:, :100], prompt(50, 1)], 1)) == 96
         turn = torch.cat([cache.generate(ids, **GREEDY), prompt(20, 2)], 1)
-        assert answer(cache, model, turn) == 208  # with the answer's own KV
+        assert answer(cache, model, turn) == 208  # The hit includes the previous answer's KV.
         assert answer(cache, model, prompt(1)) == 0
 
 
@@ -70,7 +74,7 @@ def other_weights_and_salts_miss():
 
 
 def make_seeing(name):
-    """A tiny model with a vision tower, and the inputs of a prompt with a picture."""
+    """Returns a tiny model with a vision tower, and the inputs of a prompt with a picture."""
     torch.manual_seed(7)
     text = COMMON | {"num_hidden_layers": 2, "head_dim": 64}
     vision = {"hidden_size": 32, "intermediate_size": 32}
@@ -122,7 +126,7 @@ def a_model_that_remembers_its_last_call_is_refused():
     model, lengths = make("llama"), [0]
 
     def shifted(_, given, named):
-        """As remote code might: it continues from where its last call has ended."""
+        """Continues the position ids from the previous call, as a model's remote code might."""
         count = given[0].shape[1]
         first = lengths[-1] if named["past_key_values"].get_seq_length() else 0
         lengths.append(first + count)
@@ -164,7 +168,8 @@ def what_keys_do_not_cover_is_refused():
     with refused("not causal"):
         PrefixCache(make("llama", is_causal=False))
     training = make("llama", attention_dropout=0.5).train()
-    PrefixCache(training, dram="8MiB").close()  # It may be trained first.
+    # A model in training mode is accepted, since it may be trained before it generates.
+    PrefixCache(training, dram="8MiB").close()
     assert all(module.training for module in training.modules())
     with refused("AutoModelForCausalLM"):
         PrefixCache("a name")

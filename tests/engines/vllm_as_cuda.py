@@ -1,7 +1,7 @@
-"""Makes vLLM's Python believe that it runs on 8 B200s, or with RIG_GPU=H100 on 8 of those.
+"""Makes vLLM believe that it runs on 8 B200 GPUs, or on 8 H100s if RIG_GPU=H100.
 
-Import it before vLLM. Compiled kernels, NVML, streams and process groups are fakes, and tensors go
-to the meta device. The choice of backend, block sizes, layout and groups is vLLM's own.
+Import this module before vLLM. Compiled kernels, NVML, CUDA streams and process groups are fakes,
+and tensors go to the meta device. vLLM itself chooses the backend, block sizes, layout and groups.
 """
 
 import importlib.abc
@@ -14,7 +14,7 @@ from unittest import mock
 
 import torch
 import transformers
-import tvm_ffi  # noqa: F401 - it would take the fake of `cuda` for the real one
+import tvm_ffi  # noqa: F401 - imported early, or it would mistake the fake `cuda` for real
 
 MAJOR, NAME, BYTES, SMS = {
     "B200": (10, "NVIDIA B200", 180 << 30, 148),
@@ -68,7 +68,8 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         pass
 
 
-assert not transformers.utils.is_torchvision_available()  # It remembers that, and so uses no fake.
+# transformers caches this result, so it will not import the fake torchvision later.
+assert not transformers.utils.is_torchvision_available()
 sys.meta_path.insert(0, Finder())
 nvml = mock.MagicMock(NVMLError=type("NVMLError", (Exception,), {}))
 nvml.nvmlDeviceGetCount.return_value = 8
@@ -100,7 +101,7 @@ importlib.import_module("vllm.platforms.cuda")._cuda_device_count_stateless = la
 
 
 class Operations:
-    """Gives a name to each compiled operation that the CPU's wheel lacks."""
+    """Supplies a placeholder for each compiled operation that vLLM's CPU wheel lacks."""
 
     plain = torch._ops._OpNamespace.__getattr__
 
@@ -138,7 +139,7 @@ class OnMeta(torch.overrides.TorchFunctionMode):
 
 
 def join_groups(ranks, context_ranks):
-    """This process is rank 0 from now on."""
+    """Installs mock process groups, in which this process is rank 0."""
     from vllm.distributed import parallel_state as state
 
     def group(size):

@@ -1,6 +1,6 @@
-"""Checks that need vLLM's classes but no engine: KV that its CPU build cannot compute with.
+"""Checks that need vLLM's classes but no engine, for KV formats that its CPU build cannot run.
 
-They run in vLLM's Python, by `Engine.check`.
+`Engine.check` runs them in vLLM's Python.
 """
 
 import copy
@@ -27,7 +27,7 @@ PAGES, TOKENS, HEADS, LAYERS = 6, 32, 4, 2
 ATTENTION = {"block_size": TOKENS, "num_kv_heads": HEADS, "head_size": 64}
 PACKED = {**ATTENTION, "dtype": torch.uint8}
 QUANT = interface.KVQuantMode
-BY_MANAGER = hasattr(interface, "ManagerConfig")  # from 0.35 on
+BY_MANAGER = hasattr(interface, "ManagerConfig")  # ManagerConfig exists from vLLM 0.35 on.
 Full = interface.AttentionSpec if BY_MANAGER else interface.FullAttentionSpec
 SPECS = {
     "bfloat16": Full(**ATTENTION, dtype=torch.bfloat16),
@@ -46,7 +46,7 @@ GPU = SimpleNamespace(is_cpu=lambda: False, device_type="cuda")
 
 
 def caches_of(spec, manager="FullAttentionManager", **rules):
-    """vLLM's KV cache configuration for one such layer."""
+    """Returns vLLM's KV cache configuration for a single layer with this spec."""
     if BY_MANAGER:
         kind = getattr(managers, manager)
         config = interface.ManagerConfig(kind, kind.Params(**rules))
@@ -70,7 +70,9 @@ def causal_engine():
 
 
 def gpu_pages(spec, layout, kernel_block):
-    """vLLM's own views of random host memory, and what the connector makes of them on a GPU."""
+    """Lays out random pages as on a GPU. Returns the connector's spec and views, and vLLM's
+    views.
+    """
     layout = KVCacheLayout[layout]
     names = [f"layer{number}" for number in range(LAYERS)]
     raw = torch.randint(0, 120, (LAYERS * PAGES * spec.page_size_bytes,), dtype=torch.int8)
@@ -92,7 +94,7 @@ def gpu_pages(spec, layout, kernel_block):
 
 
 def page_of(layers, page):
-    """(layer, head, token, content), with a page's kernel blocks joined."""
+    """Returns a page as (layer, head, token, content), with its kernel blocks joined."""
     joined = [
         layer.unflatten(0, (PAGES, -1))[page].transpose(0, 1).flatten(1, 2) for layer in layers
     ]
@@ -100,7 +102,7 @@ def page_of(layers, page):
 
 
 def crosses(form, writer, reader):
-    """Whether the reader finds the writer's blocks. If so, its pages then equal the writer's."""
+    """Returns whether the reader hits the writer's blocks, and if so verifies the loaded pages."""
     ours, views, written = gpu_pages(SPECS[form], *writer)
     theirs, targets, read = gpu_pages(SPECS[form], *reader)
     tokens = range(2 * TOKENS)
@@ -123,7 +125,7 @@ def crosses(form, writer, reader):
 
 
 def refusal(spec):
-    """What the connector says of a model with this kind of KV."""
+    """Returns the error with which the connector rejects this kind of KV."""
     config = causal_engine()
     if not BY_MANAGER:
         unknown = interface.SinkFullAttentionSpec(**PACKED, sink_len=4)
@@ -145,7 +147,7 @@ def refusal(spec):
 
 
 def tier_refusal(hosts=1, ray=False, hashes="sha256"):
-    """What the secondary tier says of such an engine."""
+    """Returns the error with which the secondary tier rejects an engine with these settings."""
     from kvstore.integrations.vllm.tier_spec import check_offloadable
 
     config = causal_engine()
@@ -159,7 +161,7 @@ def tier_refusal(hosts=1, ray=False, hashes="sha256"):
 
 
 def tier_chains(ends, window):
-    """For each chain the tokens at which its chunks end, and how many of them it saves."""
+    """Returns, for each chain, the end positions of its chunks and how many chunks it saves."""
     from kvstore.integrations.vllm.tier import _chains_of
 
     group = SimpleNamespace(
@@ -172,7 +174,7 @@ def tier_chains(ends, window):
 
 
 def trust_timestamps_after(nanoseconds):
-    """Returns the time that was set before."""
+    """Sets how old an adapter file's timestamp must be to be trusted. Returns the old setting."""
     from kvstore.integrations.vllm import lora_worker
 
     before, lora_worker._SETTLED_NS = lora_worker._SETTLED_NS, nanoseconds
@@ -180,14 +182,14 @@ def trust_timestamps_after(nanoseconds):
 
 
 def adapter_loads():
-    """Of this process so far."""
+    """Returns this process's running count of LoRA adapter loads."""
     from kvstore.integrations.vllm.lora_worker import DIGESTS
 
     return next(copy.copy(DIGESTS._numbers))
 
 
 def weights_differ(folder, version=None, **changes):
-    """Whether an engine with these arguments has another fingerprint than one without."""
+    """Returns whether these engine arguments change the weights' fingerprint."""
     from kvstore.integrations.vllm.keys import weights_of
 
     usual = {"model": folder, "skip_tokenizer_init": True, "dtype": "bfloat16"}
@@ -197,8 +199,10 @@ def weights_differ(folder, version=None, **changes):
 
 
 def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
-    """The extra keys of three blocks with an adapter, an image in the second and embeddings, and
-    the first token that has no key."""
+    """Returns the extra keys of a three-block prompt, and the first token that has no key.
+
+    The prompt has a LoRA adapter, embeddings, and an image in its second block.
+    """
     from kvstore.integrations.vllm.keys import RequestKeys
 
     config = SimpleNamespace(
@@ -220,8 +224,11 @@ def keys_of_a_prompt(media=None, tower_lora=False, mask=None):
 
 
 def order_in_runner_v2():
-    """What happens when the last runner that writes pages before `handle_preemptions` begins a
-    step: the V2 runner, which needs a GPU or Triton, or from 0.34 on the one for CPUs."""
+    """Returns the order in which a model runner fences and zeroes pages at the start of a step.
+
+    The runner is one that writes pages before `handle_preemptions`: the V2 runner, which needs a
+    GPU or Triton, or from vLLM 0.34 on the CPU runner.
+    """
     config = SimpleNamespace(use_v2_model_runner=True)
     method = internals.early_page_writers(config)[-1]
     seen = []
@@ -239,7 +246,9 @@ def order_in_runner_v2():
 
 
 def unlisted_settings():
-    """The variables, and the fields of configurations, that the connector has not classified."""
+    """Returns vLLM's environment variables and config fields that the connector has not
+    classified.
+    """
     listed = variables.KEYED | variables.SEPARATING | variables.NEUTRAL
     return sorted(vllm.envs.environment_variables.keys() - listed) + [
         f"{name}.{field.name}"
@@ -250,8 +259,11 @@ def unlisted_settings():
 
 
 def fingerprints(folder, engines):
-    """One for each engine, which has this `version`, `load_format`, `environment`, name for its
-    `weights` and value of a `made_up` setting."""
+    """Returns the weights' fingerprint for each engine description in `engines`.
+
+    A description may set `version`, `load_format`, `environment`, `weights` (a name) and `made_up`
+    (the value of a setting unknown to the connector).
+    """
     from kvstore.integrations.vllm.keys import weights_of, with_variables
 
     vllm.envs.environment_variables["VLLM_MADE_UP"] = lambda: int(os.getenv("VLLM_MADE_UP", "0"))
@@ -282,7 +294,7 @@ def pretend_version(version):
 
 
 def take_away(guard):
-    """From now on vLLM lacks that method of `internals`."""
+    """Deletes from vLLM the method that `guard` names in `internals`."""
     if guard == "update_requests":
         method = internals.early_page_writers(SimpleNamespace(use_v2_model_runner=True))[-1]
     else:
@@ -294,7 +306,7 @@ def take_away(guard):
 
 
 def drop_tags():
-    """From now on vLLM's extra keys have no tags, as in 0.30."""
+    """Patches vLLM to produce extra keys without tags, as version 0.30 does."""
     hashes = importlib.import_module("vllm.v1.core.kv_cache_utils")
     plain = hashes.generate_block_hash_extra_keys
 
@@ -306,7 +318,9 @@ def drop_tags():
 
 
 def start_adapter(folder, role, lora=False):
-    """Makes the connector of that role, or the tier, without an engine. Returns its refusal."""
+    """Creates the connector or tier for `role` without an engine. Returns its error
+    message, if any.
+    """
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
     store = {"address": "127.0.0.1:1"}
@@ -340,7 +354,7 @@ def start_adapter(folder, role, lora=False):
 
 
 def register_without_a_factory():
-    """The plugin, in a vLLM whose way to register connectors has changed."""
+    """Runs the plugin in a vLLM that no longer has `register_connector`."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     from kvstore.integrations.vllm_plugin import register
@@ -349,11 +363,11 @@ def register_without_a_factory():
     register()
 
 
-FENCED = []  # for each checkpoint amid a prefill, whether its page was fenced
+FENCED = []  # Records, for each mid-prefill checkpoint, whether its page was fenced.
 
 
 def fake_checkpoint_kernel(exporter, checkpoint, *, raw_qkv, conv_state, cu_seqlens, **recurrent):
-    """vLLM's own runs only on a GPU."""
+    """Replaces vLLM's state checkpoint kernel, which runs only on a GPU."""
     for row, page in enumerate(checkpoint.state_indices.tolist()):
         if offset := int(checkpoint.checkpoint_offsets[row]):
             end, taps = int(cu_seqlens[row]) + offset, exporter.state_len

@@ -25,7 +25,8 @@ import kvstore
 
 PYTHON = os.environ.get("KVSTORE_VLLM_PYTHON", "")
 _ABOUT = Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-*.dist-info") if PYTHON else ()
-RELEASE = next((int(about.name.split(".")[1]) for about in _ABOUT), 36)  # its vLLM's minor release
+# RELEASE is the minor version of the vLLM under test.
+RELEASE = next((int(about.name.split(".")[1]) for about in _ABOUT), 36)
 HAS_TIER = pytest.mark.skipif(RELEASE < 32, reason="this vLLM is too old for the tier")
 OLD_VLLM = pytest.mark.old_vllm
 NEEDS_VLLM = [
@@ -38,11 +39,11 @@ ONE_THREAD = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
 
 
 class EngineFailed(Exception):
-    """What vLLM raised, and the end of its log."""
+    """An engine error, with vLLM's exception and the end of its log."""
 
 
 def packages_in(folder):
-    """A folder for vLLM's path with this package alone, and with its entry points."""
+    """Returns a PYTHONPATH folder that holds only kvstore and its entry points."""
     packages = folder / "packages"
     if not (packages / "kvstore").exists():
         about = packages / "llm_kvstore-0.dist-info"
@@ -55,14 +56,14 @@ def packages_in(folder):
 
 
 def vllm_environment():
-    """vLLM has packages of its own, and no store but the one that a test names."""
+    """Returns an environment for vLLM, without inherited PYTHONPATH or KVSTORE_* variables."""
     ours = ("PYTHONPATH", "KVSTORE_")
     return {name: value for name, value in os.environ.items() if not name.startswith(ours)} | QUIET
 
 
 @functools.cache
 def _forker(one_thread, triton):
-    """Where the process listens that has imported vLLM. It ends with this one."""
+    """Starts the vLLM fork server, which exits with this process. Returns its socket path."""
     folder = tempfile.TemporaryDirectory()
     path = f"{folder.name}/socket"
     environment = vllm_environment() | {
@@ -70,7 +71,7 @@ def _forker(one_thread, triton):
         "TORCHDYNAMO_DISABLE": "1",
         **(ONE_THREAD if one_thread else {}),
     }
-    if triton:  # setup_cpu.sh has put it aside.
+    if triton:  # setup_cpu.sh installs Triton in a separate folder.
         interpreter = Path(PYTHON).parents[1] / "interpreter"
         environment |= {"PYTHONPATH": str(interpreter), "TRITON_INTERPRET": "1"}
     process = subprocess.Popen(
@@ -87,7 +88,7 @@ def _forker(one_thread, triton):
 
 @contextmanager
 def running_rig(folder, script, **variables):
-    """Gives a function that calls one of that script's, as vllm_rig.py describes."""
+    """Starts a rig script (see vllm_rig.py), and yields a function that calls into it."""
     variables |= {"HF_HUB_OFFLINE": "1", "PYTHONPATH": str(packages_in(folder))}
     with subprocess.Popen(
         [PYTHON, Path(__file__).with_name(script)],
@@ -108,7 +109,7 @@ def running_rig(folder, script, **variables):
 
 
 def connector(address="", *, role="kv_both", **extra):
-    """The configuration as the manual has it."""
+    """Returns the `kv_transfer_config` that the manual documents."""
     return {
         "kv_connector": "KvstoreConnector",
         "kv_role": role,
@@ -118,7 +119,7 @@ def connector(address="", *, role="kv_both", **extra):
 
 
 def offloading(*tiers, cpu_bytes=32 * MIB, **extra):
-    """The options of an `Engine` with vLLM's own offloading and these secondary tiers."""
+    """Returns the options of an `Engine` with vLLM's own offloading and these secondary tiers."""
     extra |= {"spec_name": "CpuTiering", "spec_module_path": "vllm_cpu_tiering"}
     extra |= {"cpu_bytes_to_use": cpu_bytes, "secondary_tiers": list(tiers)}
     config = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
@@ -127,22 +128,26 @@ def offloading(*tiers, cpu_bytes=32 * MIB, **extra):
 
 
 def tier(address, **options):
-    """An entry of `secondary_tiers` as the manual has it."""
+    """Returns an entry of `secondary_tiers`, as the manual documents it."""
     named = {"type": "KvstoreTier", "module_path": "kvstore.integrations.vllm_tier"}
     return named | {"address": address} | options
 
 
 def needs_v2(options):
-    """From 0.34 on vLLM's runner for CPUs has neither drafts nor embeddings."""
+    """Returns whether `options` use drafts or embeddings, which the CPU runner lacks from
+    0.34 on.
+    """
     return RELEASE > 33 and bool({"speculative_config", "enable_prompt_embeds"} & options.keys())
 
 
 class Engine:
-    """`model` is one of vllm_models.py, or what vLLM takes; `options` are those of `vllm.LLM`.
-    Without `address` or `kv_transfer_config` it has no store. With `model=None` the process
-    starts no engine, and serves `check` and `make`. `prepare` names a function of vllm_fakes.py
-    that runs before the engine starts. With `triton`, Triton's interpreter runs vLLM's kernels,
-    which the V2 model runner (`v2`) needs.
+    """A vLLM engine in another process.
+
+    `model` is a name from vllm_models.py or any model that vLLM accepts, and `options` go to
+    `vllm.LLM`. Without `address` or `kv_transfer_config` the engine has no store. With `model=None`
+    the process starts no engine, and serves `check` and `make`. `prepare` names a function of
+    vllm_fakes.py that runs before the engine starts. With `triton`, Triton's interpreter runs
+    vLLM's kernels, which the V2 model runner (`v2`) needs.
     """
 
     def __init__(
@@ -202,7 +207,7 @@ class Engine:
         return functools.partial(self._call, name)
 
     def send(self, name, /, **arguments):
-        """A call whose answer is not waited for."""
+        """Sends a call to the engine without waiting for its result."""
         print(json.dumps([name, arguments]), file=self._lines, flush=True)
 
     def answered(self):
@@ -256,7 +261,7 @@ def prompts(*lengths, seed=0):
 
 
 def logits_differ_by(first, second):
-    """Over all requests of two answers, up to and including the first token that differs."""
+    """Returns the largest logit difference between two runs, up to each first differing token."""
     worst = 0.0
     for number, (ours, theirs) in enumerate(zip(first["tokens"], second["tokens"], strict=True)):
         steps = next((i + 1 for i, token in enumerate(ours) if token != theirs[i]), len(ours))

@@ -1,4 +1,4 @@
-"""What other connectors and modes need on vLLM's CPU build; see `Engine(prepare=...)`."""
+"""Patches that let vLLM's CPU build run other connectors and modes; see `Engine(prepare=...)`."""
 
 import ctypes
 import os
@@ -13,19 +13,19 @@ import torch
 
 
 def fake_cuda_events():
-    """vLLM's Mooncake connector records one before each save. A CPU has nothing to wait for."""
+    """Mocks the CUDA event that vLLM's Mooncake connector records before each save."""
     torch.cuda.Event = mock.Mock
 
 
 def move_to_host(boot_id):
-    """From now on this process sees that file as its boot id, as the nodes of pool.py do."""
-    assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+    """Mounts the file `boot_id` over this process's boot id to fake another host, like pool.py."""
+    assert ctypes.CDLL(None).unshare(0x20000) == 0  # The flag is CLONE_NEWNS.
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
     subprocess.run(["mount", "--bind", boot_id, "/proc/sys/kernel/random/boot_id"], check=True)
 
 
 def leave_out_store_events():
-    """The engine publishes only vLLM's own KV events."""
+    """Makes the engine publish only vLLM's own KV events."""
     from kvstore.integrations.vllm import scheduler
 
     scheduler.HostEvents = lambda *_: None
@@ -36,12 +36,12 @@ def make_room_for_lmcache():
 
 
 def allow_tiered_offloading():
-    """Its worker for a CPU is in bench/vllm_cpu_tiering.py."""
+    """Makes the CPU offloading worker in bench/vllm_cpu_tiering.py importable."""
     sys.path.append(str(Path(__file__).parents[2] / "bench"))
 
 
 def allow_async_scheduling():
-    """The CPU platform turns it off, though it works there."""
+    """Keeps vLLM's CPU platform from disabling async scheduling, which works there."""
     from vllm.platforms.cpu import CpuPlatform
 
     plain = CpuPlatform.check_and_update_config
@@ -55,8 +55,10 @@ def allow_async_scheduling():
 
 
 def fake_fp8_attention_without_avx512():
-    """vLLM's kernels for fp8 pages need AVX-512. Without it the pages are still vLLM's and in fp8,
-    but each call of a kernel gets a copy of them in bfloat16."""
+    """Emulates vLLM's fp8 attention kernels on CPUs without AVX-512.
+
+    The pages stay in fp8, but each kernel call gets a bfloat16 copy of them.
+    """
     if torch.cpu._is_avx512_supported():
         return
     from vllm.v1.attention.backends import cpu_attn
@@ -81,14 +83,15 @@ def fake_fp8_attention_without_avx512():
 
     def update_through_a_copy(self, layer, key, value, pages, slots):
         update(self, layer, key, value, wide := widened(self, pages), slots)
-        changed = slots[slots >= 0].unique() // pages.shape[2]  # Others may be in a transfer.
+        # Write back only the changed pages, because others may be in a transfer.
+        changed = slots[slots >= 0].unique() // pages.shape[2]
         pages[changed] = wide[changed].to(torch.float8_e4m3fn).view(pages.dtype)
 
     kind.forward, kind.do_kv_cache_update = forward_on_a_copy, update_through_a_copy
 
 
 def simulate_routing_in_the_last_worker():
-    """A worker on another host may have another environment than its scheduler."""
+    """Sets an environment variable in the last worker only, as can happen on another host."""
     from vllm.distributed import get_tp_group
 
     from kvstore.integrations.vllm.worker import Worker
@@ -104,7 +107,7 @@ def simulate_routing_in_the_last_worker():
 
 
 def make_up_a_kind():
-    """Every attention layer gets a manager that is derived from none of vLLM's."""
+    """Gives every attention layer a KV cache manager of a type that the connector does not know."""
     from vllm.model_executor.layers.attention import Attention
     from vllm.v1.core import single_type_kv_cache_manager as managers
 
@@ -116,7 +119,7 @@ def make_up_a_kind():
 
 
 def scale_the_host_down():
-    """A private node has no least size, and 1 GiB is free for it."""
+    """Removes the private node's minimum size, and fakes a host with 1 GiB free."""
     from kvstore.integrations import capacity
     from kvstore.integrations.vllm import link
 
@@ -125,7 +128,9 @@ def scale_the_host_down():
 
 
 def use_the_fake_gpu():
-    """The pages lie on a GPU with 264 MiB free. Those that a step saves get their KV 50 ms late."""
+    """Puts the pages on a fake GPU with 264 MiB free, which writes the KV to be saved 50 ms
+    late.
+    """
     import vllm_on_fake_gpu as gpu
 
     from kvstore.integrations.vllm.worker import Worker

@@ -1,11 +1,11 @@
-"""vllm_rig.py with its pages on the fake GPU, and an engine that has steps queued there."""
+"""Extends vllm_rig.py with pages on the fake GPU, and an engine that queues steps on that GPU."""
 
 import time
 from collections import deque
 from types import SimpleNamespace
 from unittest import mock
 
-import vllm_rig as rig  # It must come before vLLM.
+import vllm_rig as rig  # The rig must be imported before vLLM.
 
 # isort: split
 import vllm_on_fake_gpu as gpu
@@ -23,13 +23,17 @@ UNSHARED = {"max_load_tokens": 0, "max_offload_tokens": 0}
 
 
 class BusyEngine(rig.Engine):
-    """Its ranks call the connector through the glue of vLLM's GPU runner. A step's writes stay in
-    the fake's stream until the queue is full, and a copy takes less than a step."""
+    """An engine whose ranks call the connector through the code of vLLM's GPU model runner.
+
+    A step's writes stay pending in the fake CUDA stream until the step queue is full. A copy takes
+    less time than a step.
+    """
 
     def __init__(self, case, address, **options):
         self.queue, self.runners, self.loads = deque(), [], []
         self.num_queued = self.num_run = self.steps_ended = 0
-        self.loaded_at, self.computed_at = {}, {}  # by request, in steps that had ended
+        # Both dicts map a request to the number of steps completed at that moment.
+        self.loaded_at, self.computed_at = {}, {}
         plain = GroupCache.load
 
         def load(cache, *given, ordered, **named):
@@ -51,7 +55,8 @@ class BusyEngine(rig.Engine):
         self.runners = self.runners or [self.runner_of(rank) for rank in self.ranks]
         for tracked in self.scheduler.connector._scheduler._tracked.values():
             while tracked.pending and not tracked.pending.done():
-                time.sleep(0.001)  # A match takes less than a step too, and has a deadline.
+                # Wait here, as a real match takes less than a step and can time out.
+                time.sleep(0.001)
         self.queue.append(self.launch(self.scheduler.schedule()))
         if len(self.queue) == self.config.max_concurrent_batches:
             self.end(self.queue.popleft())
@@ -91,7 +96,7 @@ class BusyEngine(rig.Engine):
         return launched
 
     def queue_writes(self, work, layer):
-        """One slot of each page that the step computes stands for all its writes."""
+        """Queues one write to each page that the step computes, in place of all its real writes."""
         pages = list(self.ranks[0].connector._worker.pages.values())[layer]
         for _, first, end, (table,) in work:
             for page in table[first // self.unit : -(-end // self.unit)]:
@@ -104,7 +109,8 @@ class BusyEngine(rig.Engine):
             if behind <= self.num_run:
                 transfer.wait(PATIENCE_S)
         for take, output in zip(launched.takers, launched.outputs, strict=True):
-            if take is not None:  # It polls first.
+            if take is not None:
+                # Taking the output polls for transfers first.
                 take(output)
         # As in vLLM's runner, an output waits for the drafter only if the connector requires that.
         waits = self.runners[0].requires_step_completion
@@ -122,11 +128,11 @@ def with_a_stored_prompt(case, address, **options):
     return engine
 
 
-# ---- what the tests ask for ----------------------------------------------------------------------
+# ---- functions that the tests call ---------------------------------------------------------------
 
 
 def round_trip(case, address):
-    """The engine checks each page of the hit."""
+    """Saves a prompt and loads it again. The engine verifies each loaded page."""
     engine = rig.Engine(case, address)
     pinned, prompt = _core.pin_totals()[1], list(range(10, 11 + 2 * engine.unit))
     gpu.observed()
@@ -141,8 +147,10 @@ def round_trip(case, address):
 
 
 def steps_of_a_hit(case, address, polls, passes):
-    """How many steps end between vLLM's taking of a match and its scheduling of the first token,
-    beside five prefills that save in each step."""
+    """Returns how many steps pass between vLLM accepting a match and scheduling the first token.
+
+    Five other prefills run meanwhile, and save blocks in every step.
+    """
     if not polls:
         KvstoreConnector.supports_transfer_polling = False
     if not passes:
@@ -160,7 +168,7 @@ def loads_beside_a_full_batch(case, address):
     engine = with_a_stored_prompt(case, address, max_num_seqs=1, max_num_inflight_kv_loads=1)
     running = engine.add([1] * 10)
     engine.run_until(lambda: running.num_output_tokens)
-    engine.add([2] * 10)  # It is too short to hit, and must not hold the next one back.
+    engine.add([2] * 10)  # This request is too short to hit, and must not delay the next one.
     hit = engine.add(PROMPT).request_id
     engine.run_until(lambda: hit in engine.loaded_at)
     return not running.is_finished()
@@ -191,5 +199,6 @@ def faults_with_a_late_drafter(case, address, release, waits_for_drafter):
 if __name__ == "__main__":
     gpu.move_pages()
     kv_connector.is_forward_context_available = kv_connector.get_forward_context = lambda: True
-    kv_connector._POLL_ACTIVE_WINDOW_S = PATIENCE_S  # A loaded test host must not end the polls.
+    # A long window keeps a slow test machine from ending the polling early.
+    kv_connector._POLL_ACTIVE_WINDOW_S = PATIENCE_S
     rig.main(globals())

@@ -1,5 +1,6 @@
-"""Tiny models of each kind of KV, with seeded random weights, and what vLLM needs to run them on a
-CPU. Only the functions that make them need torch.
+"""Tiny seeded random models for each kind of KV, and the options that run them on a CPU.
+
+Only the functions that build the models need torch.
 """
 
 import hashlib
@@ -17,7 +18,7 @@ COMMON = {
     "num_attention_heads": 4,
     "num_key_value_heads": 2,
     "max_position_embeddings": 16384,
-    "initializer_range": 0.1,  # so large that an answer depends on the whole prompt
+    "initializer_range": 0.1,  # Large weights make the answer depend on the whole prompt.
     "tie_word_embeddings": False,
     "bos_token_id": 1,
     "eos_token_id": 2,
@@ -34,7 +35,7 @@ LARGE = {
 IMAGE = 5
 WINDOW, FULL = "sliding_attention", "full_attention"
 GEMMA = {"model_type": "gemma3_text", "head_dim": 64, "query_pre_attn_scalar": 64}
-# Each token goes to all experts: else rounding could send it to another one.
+# Each token goes to all experts, so that rounding cannot change the routing.
 EXPERTS = {"num_local_experts": 2, "num_experts_per_tok": 2, "intermediate_size": 256}
 CONFIGS = {
     "llama": {"model_type": "llama", "head_dim": 64},
@@ -66,11 +67,12 @@ CONFIGS = {
         "model_type": "llama4_text",
         "head_dim": 64,
         "attention_chunk_size": 128,
-        "no_rope_layers": [0, 1, 1, 1],  # full attention comes first, so that it bears on all KV
-        "floor_scale": 16,  # temperature tuning, where it is on, begins at this position
+        # The full-attention layer comes first, so that it affects all later KV.
+        "no_rope_layers": [0, 1, 1, 1],
+        "floor_scale": 16,  # Temperature tuning, if enabled, begins at this position.
         "max_position_embeddings": 65536,
         "intermediate_size_mlp": 512,
-        "interleave_moe_layer_step": 8,  # no layer has experts
+        "interleave_moe_layer_step": 8,  # With this step, no layer has experts.
         **EXPERTS,
     },
     "minimax-m2": {
@@ -81,7 +83,8 @@ CONFIGS = {
         "use_routing_bias": False,
         **EXPERTS,
     },
-    "deepseek3": {  # vLLM's CPU kernel knows one latent size; no layer has experts
+    # This model has the only latent size that vLLM's CPU kernel supports, and no expert layers.
+    "deepseek3": {
         "model_type": "deepseek_v3",
         "num_hidden_layers": 2,
         "num_key_value_heads": 4,
@@ -121,7 +124,8 @@ CONFIGS = {
         "num_experts_per_tok": 0,
         "shared_intermediate_size": 512,
     },
-    "helium": {"model_type": "helium", "head_dim": 64},  # vLLM has no code of its own for it
+    # vLLM has no native implementation of Helium.
+    "helium": {"model_type": "helium", "head_dim": 64},
     "hrm": {"model_type": "hrm_text", "head_dim": 64, "num_key_value_heads": 4},
     "eagle": {"made_from": "llama", "draft": "eagle"},
     "eagle-tuned": {"made_from": "llama-tuned", "draft": "eagle"},
@@ -135,21 +139,22 @@ OPTIONS = {
     # The CPU build's rotary kernel computes wrong numbers for MLA, with or without a connector.
     "deepseek3": {
         "compilation_config": {"custom_ops": ["none"]},
-        "attention_backend": "CPU_MLA",  # The one that vLLM prefers with AMX has no float32.
+        # The backend that vLLM prefers on AMX CPUs does not support float32.
+        "attention_backend": "CPU_MLA",
     },
-    # The CPU build's Mamba-2 takes one chunk of a prompt in a step.
+    # The CPU build's Mamba-2 can process only one prompt chunk per step.
     "granite": {"max_num_batched_tokens": 64},
 }
 
 
 def folder_of(name):
-    """Models are kept between runs, each under the digest of what it is made from."""
+    """Returns the folder that caches a model between runs, named by its configuration's digest."""
     digest = hashlib.sha256(repr(COMMON | CONFIGS[name]).encode()).hexdigest()[:8]
     return Path(tempfile.gettempdir(), "kvstore-vllm-models", digest, name)
 
 
 def make_llava(text_config, folder):
-    """A model that sees: token IMAGE stands for a picture, which becomes 64 tokens."""
+    """Builds a vision model, in which the token IMAGE expands to a picture's 64 tokens."""
     import transformers
     from tokenizers import Tokenizer, models, pre_tokenizers
 
@@ -182,16 +187,17 @@ def make_llava(text_config, folder):
 
 
 def train_adapter(folder, seed, embeddings=False, **changes):
-    """Writes a LoRA adapter that changes the small Llama's values. It overwrites files in place."""
+    """Writes a LoRA adapter for the small Llama's V projections, overwriting files in place."""
     import torch
     from safetensors.torch import save
 
     torch.manual_seed(seed)
     weights = {}
-    for layer in (0, 3):  # one for each of two stages
+    for layer in (0, 3):  # Adapt one layer in each of two pipeline stages.
         name = f"base_model.model.model.layers.{layer}.self_attn.v_proj.lora_{{}}.weight"
         weights |= {name.format("A"): torch.randn(8, 256), name.format("B"): torch.randn(128, 8)}
-        name = name.replace("v_proj", "q_proj")  # SGLang takes no values without queries.
+        # SGLang rejects an adapter that has v_proj but no q_proj.
+        name = name.replace("v_proj", "q_proj")
         weights |= {name.format("A"): torch.zeros(8, 256), name.format("B"): torch.zeros(256, 8)}
     if embeddings:
         name = "base_model.model.model.embed_tokens.lora_embedding_{}"
@@ -209,8 +215,11 @@ def train_adapter(folder, seed, embeddings=False, **changes):
 
 
 def make_draft(base, kind, folder):
-    """`eagle`: a draft model of the base's first layer. `mtp`: the base, with its last layer once
-    more as the draft."""
+    """Builds a draft model for speculative decoding.
+
+    `eagle` uses the base model's first layer. `mtp` is the base model plus a copy of its last
+    layer.
+    """
     import torch
     from safetensors.torch import load_file, save_file
 
@@ -236,7 +245,7 @@ def make_draft(base, kind, folder):
 
 
 def make_model(name):
-    """Several processes may make one at the same time."""
+    """Builds a model in its cache folder. Several processes may safely do so at once."""
     fields = COMMON | CONFIGS[name]
     unfinished = folder_of(name).with_name(f"unfinished-{os.getpid()}")
     if "draft" in fields:
@@ -260,11 +269,13 @@ def make_random(fields, unfinished):
     else:
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**fields)).float()
     for key, weight in model.named_parameters():
-        if key.endswith("A_log"):  # a state that forgets slowly, so that a wrong one shows
+        # Make the recurrent state decay slowly, so that a wrong state changes the output.
+        if key.endswith("A_log"):
             weight.data.fill_(-6.0)
-    weights = {  # vLLM knows a vision tower's weights by their older names
+    weights = {  # vLLM expects the older names of a vision tower's weights.
         key.replace("vision_tower.", "vision_tower.vision_model."): weight
         for key, weight in model.state_dict().items()
-        if not key.endswith("e_score_correction_bias")  # its CPU build routes without one
+        # vLLM's CPU build routes to experts without this bias.
+        if not key.endswith("e_score_correction_bias")
     }
     model.save_pretrained(unfinished, state_dict=weights)

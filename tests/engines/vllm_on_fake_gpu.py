@@ -1,6 +1,6 @@
-"""Shows tensors in host memory to kvstore as the fake GPU's, whose driver FAKE_CUDA names.
+"""Presents host tensors to kvstore as memory of the fake GPU, whose driver is at FAKE_CUDA.
 
-The engine goes on using its tensors. kvstore gets addresses that only the driver can reach.
+The engine keeps using its tensors, while kvstore gets addresses that only the driver can access.
 """
 
 import ctypes
@@ -10,13 +10,13 @@ from types import SimpleNamespace
 
 import torch
 
-HELD_US = 2_000_000_000  # Such work runs when `finish` is called.
+HELD_US = 2_000_000_000  # Work with this delay stays queued until `finish` is called.
 driver = ctypes.CDLL(os.environ["FAKE_CUDA"])
 for function in (driver.fake_adopt, driver.fake_stream, driver.fake_free_bytes):
     function.restype = c_uint64
 driver.fake_faults.restype = ctypes.c_char_p
-_STREAM = 1  # CUDA's default one
-_addresses = {}  # of each storage on the device, by that on the host
+_STREAM = 1  # This handle is CUDA's default stream.
+_addresses = {}  # Maps each tensor storage's host address to its GPU address.
 
 
 class OnFakeGpu(torch.Tensor):
@@ -30,7 +30,7 @@ class OnFakeGpu(torch.Tensor):
 
 
 def move_pages():
-    """Each worker from now on has its pages on the fake GPU, and as `pages` in host memory."""
+    """Makes workers register their pages as fake GPU memory. `worker.pages` keeps the host view."""
     from kvstore.integrations.vllm.worker import Worker
 
     plain = Worker.register
@@ -44,20 +44,20 @@ def move_pages():
 
 
 def queue_write(page):
-    """The engine's stream will write what this contiguous tensor holds now."""
+    """Queues a write of this contiguous tensor's current contents on the engine's CUDA stream."""
     assert page.is_contiguous()
     words = _STREAM, page.as_subclass(OnFakeGpu).data_ptr(), page.data_ptr(), page.nbytes
     driver.fake_kernel(*map(c_uint64, words), HELD_US)
 
 
 def finish(count):
-    """The oldest so many writes run, and the host sees their end."""
+    """Runs the oldest `count` queued writes, and makes their completion visible to the host."""
     driver.fake_finish(c_uint64(_STREAM), c_uint64(count))
 
 
 def observed():
-    """What the driver has seen since the last call."""
-    counts = (c_uint64 * 5)()  # FakeCounts
+    """Returns the fake driver's free memory, and its faults and counters since the last call."""
+    counts = (c_uint64 * 5)()  # The array mirrors the driver's struct FakeCounts.
     driver.fake_count(counts)
     found = {"faults": driver.fake_faults().decode(), "free": driver.fake_free_bytes()}
     return found | {"launches": counts[1], "direct bytes": counts[2]}

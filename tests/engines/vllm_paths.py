@@ -1,4 +1,4 @@
-"""An extension of vLLM's workers that tells how a MultiConnector's store has moved its blocks."""
+"""A vLLM worker extension that reports which transport kvstore used inside a MultiConnector."""
 
 import dataclasses
 import os
@@ -9,7 +9,7 @@ from kvstore import _core
 from kvstore.integrations.vllm import KvstoreConnector
 from kvstore.local import look_for_ucx
 
-# In any order of the connectors NIXL loads its UCX first, but this module is imported earlier.
+# Load kvstore's UCX at import time, since NIXL would load its own first in any connector order.
 if os.environ["FIRST_UCX"] == "kvstore":
     look_for_ucx()
     assert _core.ucx_version()[0]

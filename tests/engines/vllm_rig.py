@@ -1,10 +1,10 @@
-"""vLLM's real scheduler and KV cache for a GPU model, with patterned pages in place of the model.
+"""Runs vLLM's real scheduler and KV cache for a GPU model, with synthetic KV in the pages.
 
     python vllm_rig.py
 
-Each line of input names a case of vllm_shapes.py, a node and a function of this file. A fork runs
-it, and prints the result as a line of JSON. Each slot of a page is stamped at both ends with a hash
-of the tokens up to it, its layer and its shard, and a request checks the pages that it starts from.
+Each input line names a case of vllm_shapes.py, a node and a function of this file. A forked child
+runs the function and prints its result as JSON. Both ends of each page slot get a "stamp", a hash
+of the token prefix, layer and shard. A request verifies the stamps of its cached pages.
 """
 
 import gc
@@ -22,7 +22,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-import vllm_as_cuda as cuda  # It must come before vLLM.
+import vllm_as_cuda as cuda  # The CUDA fakes must be imported before vLLM.
 
 # isort: split
 import numpy as np
@@ -67,11 +67,11 @@ triton.Config = lambda kwargs, num_warps=4, num_stages=3, **_: SimpleNamespace(
 )
 
 
-# ---- vLLM's start, as far as its KV cache --------------------------------------------------------
+# ---- vLLM's startup, up to the creation of the KV cache ------------------------------------------
 
 
 class MadeUpManager(managers.SingleTypeKVCacheManager):
-    """A kind of KV that no release has: it is derived from none of vLLM's."""
+    """A KV cache manager that no vLLM release has, derived only from the abstract base class."""
 
     find_longest_cache_hit = managers.FullAttentionManager.find_longest_cache_hit
 
@@ -84,13 +84,14 @@ def folder_with(config, parent, name):
 
 
 def build(config, case):
-    """The model and its draft, without weights."""
+    """Builds the model and its draft model, without weights."""
 
     def get_model(*, vllm_config, model_config=None, prefix="", **_):
         named = {"vllm_config": vllm_config, "model_config": model_config, "prefix": prefix}
         return model_loader.utils.initialize_model(**named)
 
-    if case.shape["model_type"] == "step5":  # vLLM admits three connectors to it, by their names.
+    # vLLM allows only three named connectors for this model.
+    if case.shape["model_type"] == "step5":
         step5 = importlib.import_module("vllm.models.step5.nvidia.model")
         step5._verify_step5_dsa_kv_transfer_compatibility = lambda _: None
     with cuda.OnMeta(), torch.device("meta"), set_default_torch_dtype(config.model_config.dtype):
@@ -106,7 +107,7 @@ def build(config, case):
 
 
 def plan_cache(config, case):
-    """The KV cache's configuration for the scheduler, and that for a worker."""
+    """Returns the KV cache configurations of the scheduler and of a worker."""
 
     def layer_configs():
         layers = attn_utils.get_kv_cache_layer_configs(config)
@@ -189,7 +190,8 @@ class Engine:
         cuda.join_groups(RANKS, config.parallel_config.decode_context_parallel_size)
         with set_current_vllm_config(config):
             self.models = build(config, case)
-            gc.freeze()  # vLLM's warm-up does that before the connector gets its pages.
+            # vLLM's warm-up also freezes the garbage collector before it registers the pages.
+            gc.freeze()
             current_platform.update_block_size_for_backend(config)
             self.caches, self.worker_caches = plan_cache(config, case)
             self.ranks = [Rank(self, number) for number in range(RANKS)]
@@ -215,14 +217,14 @@ class Engine:
             max_tokens=tokens or len(ANSWER), extra_args={"kv_transfer_params": params}
         )
         request = Request(str(self.count), prompt, how, None, block_hasher=self.hasher)
-        # The hash of each prefix, from the empty one on.
+        # Compute the hash of each prefix, starting with the empty one.
         chain = itertools.accumulate([*prompt, *ANSWER], lambda *two: hash(two), initial=0)
         self.prefixes[request.request_id] = np.array(list(chain), np.int64).view(np.uint64)
         self.scheduler.add_request(request)
         return request
 
     def ask(self, prompt, **params):
-        """From which token on it was computed."""
+        """Runs a request, and returns the position of the first token that it had to compute."""
         request = self.add(prompt, **params)
         self.settle()
         assert list(request.output_token_ids) == ANSWER
@@ -235,7 +237,9 @@ class Engine:
             self.step()
 
     def forget(self):
-        """Neither vLLM's own cache nor the pages' bytes help the next request."""
+        """Resets vLLM's prefix cache and erases the pages, so that only the store can give
+        a hit.
+        """
         assert self.scheduler.reset_prefix_cache()
         for rank in self.ranks:
             for memory in rank.memory:
@@ -281,14 +285,14 @@ class Engine:
         return request, first, end, self.scheduler.kv_cache_manager.get_block_ids(name)
 
     def remove_last_block(self, load):
-        """Of the last rank, between the match and the load."""
+        """Removes the last rank's shard of a load's last block, between the match and the load."""
         self.lose_a_block, store = False, self.scheduler.connector._scheduler._link.store
         span = load.spans[-1]
         size = span.writers[-1]
         (keys,) = GroupKeys(store.spec).of(load.keys.array, span.group, [size - 1], size)
         assert store.remove(keys[span.end - 1 : span.end]) == 1
 
-    # ---- in place of the model
+    # ---- the fake forward pass
 
     def prepare_pages(self, rank, step):
         for pages in rank.pages.values():
@@ -298,7 +302,7 @@ class Engine:
                 pages[copy.dst_block_id] = pages[copy.src_block_id]
 
     def shard_of(self, rank, layer, spec):
-        """Ranks with the same number have the same bytes."""
+        """Returns a rank's shard number for a layer. Ranks with equal numbers hold equal bytes."""
         if spec.dcp_sharded and self.config.parallel_config.decode_context_parallel_size > 1:
             return rank.number
         if getattr(spec, "max_tp_shards", None) == 1:
@@ -332,7 +336,7 @@ class Engine:
 
 
 def first_read(group, request, hit):
-    """The first token of a hit whose KV this group's layers read."""
+    """Returns the first token of a hit whose KV this group's layers read."""
     window = getattr(group.manager_config.params, "sliding_window", None)
     end = request.num_tokens if group.manager_cls is managers.DFlashSlidingWindowManager else hit
     return max(0, end - window + 1) if window else 0
@@ -349,7 +353,9 @@ class Pages:
         return (self.prefixes[tokens] + np.uint64(self.salt)).reshape(-1, 1, 1).view(np.uint8)
 
     def slots(self, first, end):
-        """Of the slots that tokens [first, end) complete: pages, places in them, and stamps."""
+        """Returns the positions and expected hashes of the slots that tokens [first, end)
+        complete.
+        """
         inner = self.memory.shape[3]
         count = self.memory.shape[1] * inner
         tokens = self.size // count
@@ -377,15 +383,17 @@ class Pages:
         )
 
     def overwrite(self, first):
-        """A ring, or a window that vLLM fills again."""
+        """Overwrites the pages from token `first` on, as vLLM does when it reuses a ring or
+        window.
+        """
         self.memory[self.table[min(first // self.size, len(self.table) - 1) :], ..., :8] = 255
 
 
-# ---- what the tests ask for ----------------------------------------------------------------------
+# ---- functions that the tests call ---------------------------------------------------------------
 
 
 def prompts_for(engine):
-    """A prompt whose answer completes a block, and requests that begin as it does."""
+    """Returns a prompt whose answer completes a block, and others that share a prefix with it."""
     length = max(2, -(-1024 // engine.unit)) * engine.unit + engine.unit - 21
     prompt, *others = np.random.default_rng(0).integers(10, 2000, (4, length)).tolist()
     shared = prompt[: length * 3 // 5]
@@ -399,7 +407,9 @@ def prompts_for(engine):
 
 
 def hits(case, address):
-    """Those of one engine's own cache, and those of two engines that take turns and forget all."""
+    """Returns the hits from one engine's own cache, and the store hits of two alternating
+    engines.
+    """
     engines = [Engine(case, address) for _ in range(2)]
     prompts, alone = prompts_for(engines[0]), {"max_load_tokens": 0, "max_offload_tokens": 0}
     own = {name: engines[0].ask(prompt, **alone) for name, prompt in prompts.items()}
@@ -418,14 +428,14 @@ def hits(case, address):
 
 
 def shared_with(case, address, others):
-    """What engines with these other options hit of one prompt, with every page checked."""
+    """Saves a prompt, and returns the verified hit length for each set of options in `others`."""
     writer = Engine(case, address)
     writer.ask(prompt := prompts_for(writer)["first"])
     return [Engine(case._replace(options=options), address).ask(prompt) for options in others]
 
 
 def saved_bytes(case, address, tokens):
-    """Of all ranks, for one prompt and no answer."""
+    """Returns the bytes that all ranks save for one prompt, excluding its answer."""
     engine = Engine(case, address)
     engine.ask(list(range(tokens + 1)), max_offload_tokens=tokens)
     counts = (rank.connector.get_kv_connector_stats() for rank in engine.ranks)
@@ -433,7 +443,7 @@ def saved_bytes(case, address, tokens):
 
 
 def main(functions):
-    quantization.get_quantization_config("fp8")  # Its imports are slow, so all forks share them.
+    quantization.get_quantization_config("fp8")  # Trigger these slow imports once, before forking.
     results = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     gc.freeze()

@@ -1,4 +1,4 @@
-"""A whole deployment on loopback: a master, nodes, real vLLM servers and the conductor."""
+"""Runs a whole deployment on loopback: a master, nodes, real vLLM servers and the conductor."""
 
 import json
 import re
@@ -15,7 +15,7 @@ from nodes import MasterProcess, NodeProcess, until
 from vllm_engine import MIB, Engine, connector
 from vllm_models import CONFIGS, OPTIONS
 
-NAME = "served"  # not the name that the store knows the model by
+NAME = "served"  # The served name deliberately differs from the model's name in the store.
 
 
 def page(url):
@@ -24,7 +24,7 @@ def page(url):
 
 
 def metric(url, name):
-    """The sum of its samples."""
+    """Returns the sum of a metric's samples."""
     found = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", page(f"{url}/metrics"), re.MULTILINE)
     assert found, f"{url} has no {name}"
     return sum(map(float, found))
@@ -37,8 +37,10 @@ class Server:
         self, folder, model, address, extra, core=None, boot_id=None, variables=(), **options
     ):
         self._pipelined = options.get("pipeline_parallel_size", 1) > 1
-        environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}  # for the warm-up
-        environment["VLLM_CPU_SIM_MULTI_NUMA"] = "0"  # If it is set, replicas may share a socket.
+        # The pipeline warm-up uses a route that only development mode has.
+        environment = {"VLLM_SERVER_DEV_MODE": "1"} if self._pipelined else {}
+        # With this variable set, data-parallel replicas may share a CPU socket.
+        environment["VLLM_CPU_SIM_MULTI_NUMA"] = "0"
         self._process = Engine(folder, model=None, environment=environment | dict(variables))
         self.pid = self._process.pid
         if boot_id:
@@ -69,10 +71,11 @@ class Server:
         self._process.send("serve", words=words, core=core)
 
     def wait(self):
-        """Until it has said where it keeps its blocks."""
+        """Waits until the server's metrics show which store it uses."""
 
         def ready():
-            assert not self._process.answered(), self.log()[-9000:]  # then it has ended
+            # The `serve` call returns only if the server has exited.
+            assert not self._process.answered(), self.log()[-9000:]
             time.sleep(0.2)
             with suppress(OSError):
                 return "vllm:kvstore_info{" in page(f"{self.url}/metrics")
@@ -99,7 +102,7 @@ class Deployment:
 
 @contextmanager
 def deployed(folder, model, *, extra=None, cores=(None, None), dram=256 * MIB, **options):
-    """An engine for each of `cores`, each with a node of its own."""
+    """Starts a master, and one engine with its own node for each entry of `cores`."""
     with ExitStack() as stack:
         master = MasterProcess(folder)
         stack.callback(master.kill)
@@ -117,7 +120,7 @@ def deployed(folder, model, *, extra=None, cores=(None, None), dram=256 * MIB, *
 
 @contextmanager
 def conducted(folder, *flags):
-    """The conductor's URL, and that of its metrics."""
+    """Runs a conductor, and yields its URL and its metrics URL."""
     command = [sys.executable, "-m", "kvstore", "conductor", "serve", "--explain"]
     command += ["--listen=127.0.0.1:0", "--metrics=127.0.0.1:0", *flags]
     log = folder / f"conductor{len(list(folder.glob('conductor*.log')))}.log"
@@ -134,8 +137,10 @@ def conducted(folder, *flags):
 
 
 def complete(url, prompt, tokens=8, rank=None, **more):
-    """A streamed answer: its tokens and usage, the seconds until each came, and who computed.
-    `rank` chooses among data-parallel replicas."""
+    """Streams a completion. Returns its tokens, usage, token times and the engines that served it.
+
+    `rank` selects a data-parallel replica.
+    """
     body = {"model": NAME, "prompt": prompt, "max_tokens": tokens, "temperature": 0, "stream": True}
     body |= {"ignore_eos": True, "return_token_ids": True, **more}
     body["stream_options"] = {"include_usage": True}

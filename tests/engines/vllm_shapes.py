@@ -1,6 +1,6 @@
-"""Today's models for vllm_rig.py: their kinds of layers and heads, with fewer layers and experts.
+"""Current model architectures for vllm_rig.py, scaled down to fewer layers and experts.
 
-A field that is left out has the default of the model's configuration class.
+Omitted fields take the defaults of the model's configuration class.
 """
 
 from collections.abc import Callable
@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 
 class Case(NamedTuple):
-    shape: dict  # config.json
-    groups: str  # each kind that the store gets, and in how many shards at TP 8
-    options: dict = {}  # noqa: RUF012 - nothing changes it
-    draft: dict | None = None  # `speculative_config`; its "model" is a shape
-    heads: Callable[[str], int] = lambda _: 8  # how many KV heads that layer has
-    made_up: bool = False  # Every second layer has a manager that no release has.
+    shape: dict  # The shape is the content of config.json.
+    groups: str  # Lists the expected KV group kinds, with their shard counts at TP 8.
+    options: dict = {}  # noqa: RUF012 - the default is never mutated
+    # The draft is a `speculative_config` whose "model" is the content of a config.json.
+    draft: dict | None = None
+    heads: Callable[[str], int] = lambda _: 8  # Maps a layer's name to its number of KV heads.
+    # If true, every second layer gets a KV cache manager that no vLLM release has.
+    made_up: bool = False
 
 
 def shape(architecture, kind, layers, **more):
@@ -27,7 +29,7 @@ def attention(hidden, heads, kv_heads, head_dim):
 
 
 def around(architecture, kind, text, **more):
-    """A model that also sees."""
+    """Wraps a text model's configuration in that of a multimodal model."""
     return {
         "architectures": [architecture],
         "model_type": kind,

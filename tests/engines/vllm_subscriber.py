@@ -1,7 +1,7 @@
-"""A subscriber to one engine's KV events, run by vLLM's Python with their endpoint.
+"""Subscribes to one engine's KV events. Run it in vLLM's Python, with the events' endpoint.
 
-For each line on its input it prints the blocks that it lists in the store, each as all tokens from
-the prompt's first to the block's last.
+For each input line, it prints the blocks that the events place in the store. A block is printed as
+its whole token prefix.
 """
 
 import json
