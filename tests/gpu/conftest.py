@@ -1,4 +1,4 @@
-"""The fake driver. No test may leave it a fault to report."""
+"""Fixtures for the fake CUDA driver. A test fails if the driver has recorded a fault."""
 
 import pytest
 from gpu import stand_in

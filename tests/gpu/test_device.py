@@ -1,4 +1,4 @@
-"""Arrays in a GPU's memory, on a stand-in for CUDA's driver: every way to a store takes them."""
+"""Tests that every transport accepts arrays in GPU memory, using the fake CUDA driver."""
 
 import threading
 from typing import Any
@@ -33,14 +33,15 @@ def test_blocks_on_a_gpu_are_put_and_got_by_every_call(way: Way, gpu: Any) -> No
     with way.opened(SPEC, dram=8 * MIB) as store:
         keys = store.keys(range(16 * BLOCKS))
         source = DeviceArray.zeros(gpu, kv.shape, "f2")
-        source.compute(kv)  # what comes next must wait for it
+        source.compute(kv)  # The put must wait for this pending kernel.
         assert store.put(keys, source).stored == BLOCKS
         on_host = np.zeros_like(kv)
         assert store.get(keys, on_host).ok
         assert same(on_host, kv)
 
         target = DeviceArray.zeros(gpu, kv.shape, "f2")
-        target.compute(some_kv(seed=1))  # the engine has not done with it
+        # A kernel is still writing to the target when the get starts.
+        target.compute(some_kv(seed=1))
         assert store.get(keys, target).ok
         assert same(target.there, kv)
         with store.match_prefix(keys) as hit:
@@ -116,7 +117,8 @@ def test_pages_on_a_gpu_move_layer_by_layer(way: Way, gpu: Any) -> None:
         keys, cache = store.keys(range(16 * BLOCKS)), store.register_paged(layers)
         with cache.save_layers(keys, pages) as save:
             for number, layer in enumerate(layers):
-                layer.compute(kv[:, number], after_us=20_000)  # the save must wait for it
+                # The save must wait for this pending kernel.
+                layer.compute(kv[:, number], after_us=20_000)
                 save.layer(number)
         assert save.wait().stored == BLOCKS
         load = cache.load_layers(keys, pages[::-1])
@@ -127,7 +129,7 @@ def test_pages_on_a_gpu_move_layer_by_layer(way: Way, gpu: Any) -> None:
 
 
 def test_a_layer_wise_load_of_some_blocks_waits_for_the_callers_stream(gpu: Any) -> None:
-    """As with torch, whose current stream is another in the thread that loads."""
+    """As in torch, the loading thread's current CUDA stream differs from the caller's."""
     kv = some_kv()
     layers = [DeviceArray.zeros(gpu, kv[:, 0].shape, "f2") for _ in range(SPEC.layers)]
     with kvstore.open(SPEC, dram=8 * MIB, timeout_s=30) as store:
@@ -135,7 +137,8 @@ def test_a_layer_wise_load_of_some_blocks_waits_for_the_callers_stream(gpu: Any)
         assert store.put(keys[:3], kv[:3]).ok
         gate = threading.Event()
         cache._layer_loads.submit(gate.wait, 30)
-        layers[0].compute(np.zeros_like(kv[:, 0]), after_us=100_000)  # the pages are being zeroed
+        # A pending kernel is zeroing the pages.
+        layers[0].compute(np.zeros_like(kv[:, 0]), after_us=100_000)
         load = cache.load_layers(keys, range(BLOCKS))
         layers[0].stream = gpu.fake_stream()
         gate.set()
@@ -187,7 +190,7 @@ def test_a_gpu_that_fails_is_an_error_with_its_words(gpu: Any, caplog: Any) -> N
 
 @pytest.fixture
 def torch_on_gpu(gpu: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Makes tensors of ours look as torch's on a GPU do."""
+    """Provides a function that wraps fake GPU arrays as torch CUDA tensors."""
     torch = pytest.importorskip("torch")
 
     class Stream:
@@ -212,7 +215,7 @@ def torch_on_gpu(gpu: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 @pytest.mark.slow
 def test_an_engines_pages_on_a_gpu(torch_on_gpu: Any, gpu: Any) -> None:
-    """vLLM's: page, token, head, and K apart from V: heads and tokens are woven into each other."""
+    """The layout is vLLM's (page, token, head) with separate K and V, so heads are interleaved."""
     kv, pages = some_kv(), 12
     memory = DeviceArray.zeros(gpu, (2, 2, pages, 16, 4, 64), "f2")
     tensor = torch_on_gpu(memory)

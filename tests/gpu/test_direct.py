@@ -1,4 +1,4 @@
-"""The direct path on the fake driver: its cost, and deployments with faults."""
+"""Tests direct copies between GPU and pool on the fake driver: their cost, and node failures."""
 
 import os
 import runpy
@@ -16,7 +16,8 @@ from pool import Pool
 import kvstore
 from kvstore import _core
 
-SPEC = kvstore.BlockSpec("direct", dtype="float16", layers=4, kv_heads=8, head_dim=128)  # 256 KiB
+# This spec gives 256 KiB blocks.
+SPEC = kvstore.BlockSpec("direct", dtype="float16", layers=4, kv_heads=8, head_dim=128)
 
 
 class Engine:
@@ -41,7 +42,7 @@ class Engine:
             layer.there[...] = 0
 
     def right_pages(self):
-        """Each other page must be all zeros."""
+        """Returns the pages that hold the expected KV, and asserts that all others are zero."""
         right, empty = np.ones((2, len(self.pages)), bool)
         for number, layer in enumerate(self.layers):
             right &= (layer.there.view("u2") == self.kv(number)).all(axis=(1, 2, 3, 4))
@@ -87,7 +88,8 @@ def test_8000_tokens_take_at_most_100_driver_calls_and_no_copy_by_the_cpu(
             print(move.__name__, counts.calls, "driver calls")
             assert counts.calls <= 100
             assert counts.registered_bytes == total
-            assert counts.staged_bytes < total / 1000  # the kernel's tables
+            # Only the copy kernel's tables go through the staging buffer.
+            assert counts.staged_bytes < total / 1000
             if move == engine.save:
                 engine.wipe()
         assert len(engine.right_pages()) == 500
@@ -111,9 +113,10 @@ def test_a_node_that_is_killed_during_a_load_leaves_no_wrong_page(gpu, tmp_path,
         gpu.fake_plant(b"")
         failed = engine.finish().failed_pages
         assert engine.right_pages() == set(range(128)) - failed
-        assert len(failed) == (128 if transport == "shm" else 64)  # A dead node's pages are freed.
+        # Over shared memory every page fails, because a dead node's pool is freed.
+        assert len(failed) == (128 if transport == "shm" else 64)
 
-        node.start()  # Its new pool is pinned in place of the old one.
+        node.start()  # The client page-locks the new pool in place of the old one.
         until(lambda: store.match_prefix(engine.keys).answered)
         if transport == "shm":
             wait_until_pinned(store)
@@ -170,11 +173,12 @@ def test_the_fake_runs_the_ptx_that_is_shipped():
 def test_one_load_takes_each_nodes_own_path_and_fails_over(gpu, tmp_path):
     with Pool(tmp_path) as pool:
         near, far = pool.node("", 32), pool.node("far", 32)
-        Path(far.path.removeprefix("unix:")).unlink()  # Another host's socket is out of reach.
+        # Remove the Unix socket, as if the node were on another host.
+        Path(far.path.removeprefix("unix:")).unlink()
         options = {"timeout_s": 30, "match_timeout_s": 10}
         store = pool.enter_context(kvstore.connect(pool.master.address, SPEC, **options))
         engine = Engine(gpu, store, 32)
-        wait_until_pinned(store)  # before any call
+        wait_until_pinned(store)  # The pool is page-locked before any put or get.
         engine.compute()
         assert engine.cache.save(engine.keys[:16], engine.pages[:16], node=near.address).ok
         engine.save(node=far.address)
@@ -287,12 +291,13 @@ def test_a_load_looks_up_while_the_engines_step_runs_and_copies_after_it(gpu, tm
         kvstore.connect(node.address, spec, transport=transport, timeout_s=30) as store,
     ):
         assert store.put(["a"], block).ok
-        assert store.get(["a"], page).ok  # The GPU tests itself.
+        assert store.get(["a"], page).ok  # The first transfer runs the GPU self-test.
         page.compute(np.ones_like(block), after_us=6_000_000)
         load = store.get_async(["a"], page)
         assert list(store.get(["none"], other, timeout=2)) == [kvstore.Status.MISS]
         assert list(store.get(["a"], other, timeout=2)) == [kvstore.Status.TIMED_OUT]
-        assert store.remove(["a"]) == 1  # The load has its block by now.
+        # The load has already looked up its block, so the removal does not affect it.
+        assert store.remove(["a"]) == 1
         assert load.wait().ok
         gpu.fake_settle()
         assert (page.there == block).all()

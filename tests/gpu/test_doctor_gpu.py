@@ -1,4 +1,4 @@
-"""`kvstore doctor --gpu` and bench/gpu.py on the fake driver, whose speeds mean nothing."""
+"""Tests `kvstore doctor --gpu` and bench/gpu.py on the fake driver, whose speeds mean nothing."""
 
 import ctypes
 import json
@@ -26,7 +26,9 @@ BENCH = Path(__file__).parents[2] / "bench/gpu.py"
 
 @pytest.fixture(autouse=True)
 def children_have_the_fake(driver, tmp_path, monkeypatch):
-    """Their torch is a fake without CUDA, since a real one would call what the driver lacks."""
+    """Gives subprocesses the fake driver, and a fake torch, as real torch needs a complete
+    driver.
+    """
     monkeypatch.setenv("LD_LIBRARY_PATH", str(Path(driver._name).parent))
     (tmp_path / "torch.py").write_text("class cuda:\n    is_available = bool\n")
     monkeypatch.chdir(tmp_path)
@@ -102,7 +104,8 @@ def test_each_planted_fault_is_the_first_thing_named(monkeypatch, fault, about, 
     monkeypatch.setattr("kvstore.cli.doctor_gpu._RANK_BYTES_MAX", 8 * MIB)
     roomy = _core.host_memory() | {"available": 8 << 30}
     monkeypatch.setattr(_core, "host_memory", lambda: roomy)
-    mib = 1216 if fault == "slow pins" else 16  # That makes 38 pins of 30 ms.
+    # A 1216 MiB pool takes 38 page-locking calls of 30 ms each.
+    mib = 1216 if fault == "slow pins" else 16
     with closing(examine_gpus(mib * MIB, progress)) as findings:
         first = next(each for each in findings if each.state != "ok")
     assert first.about == about
@@ -113,7 +116,8 @@ def test_each_planted_fault_is_the_first_thing_named(monkeypatch, fault, about, 
 
 @pytest.mark.slow
 def test_a_fault_that_the_self_test_has_missed_shows_in_the_bytes(gpu, tmp_path):
-    until(lambda: _core.pin_totals() == (0, 0, 0))  # Earlier pools end in the background.
+    # Wait until the pools of earlier tests have been released in the background.
+    until(lambda: _core.pin_totals() == (0, 0, 0))
     rank = Rank(0)
     rank.open(40 * MIB, {})
     gpu.fake_limit_memory(1 << 30, 16)

@@ -1,4 +1,4 @@
-"""vLLM's layouts through the gather/scatter kernel's host build, against numpy."""
+"""Compares a CPU build of the gather/scatter kernel with numpy, on vLLM's KV layouts."""
 
 import itertools
 from contextlib import ExitStack
@@ -41,7 +41,7 @@ def noise(random, shape, dtype):
 
 
 class Rank:
-    """One worker. `expected` is what its pages should hold; they begin as noise."""
+    """One worker, whose pages start with random data. `expected` is what they should hold."""
 
     def __init__(self, gpu, store, engine, random):
         self.spec, self.pages, self.layers = store.spec, engine["pages"], {}
@@ -57,7 +57,9 @@ class Rank:
         self.cache = store.register_groups(self.layers)
 
     def expect(self, truth):
-        """`truth` has an array a group: (block, layer, K | V, head, token, element)."""
+        """Updates `expected` from one array per group: (block, layer, K | V, head, token,
+        element).
+        """
         layers = iter(self.expected)
         for kv in truth:
             first = self.spec.rank * kv.shape[3] // self.spec.world_size
