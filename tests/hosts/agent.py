@@ -1,4 +1,4 @@
-"""The first program of a guest. It imports once, since that is slow under emulation."""
+"""The init process of a QEMU guest. It imports modules once, since emulation makes that slow."""
 
 import importlib
 import multiprocessing

@@ -1,5 +1,6 @@
-"""What the tests check inside a guest, as root. These functions change the kernel's settings, so
-they must never run on a real host.
+"""Checks that run as root inside a QEMU guest.
+
+They change kernel settings, so they must never run on a real host.
 """
 
 import ctypes
@@ -36,9 +37,9 @@ if "kvstore_cgroups=" not in Path("/proc/cmdline").read_text():
 
 
 def reset_host():
-    """Ends what an earlier check has left."""
+    """Kills the processes and resets the kernel settings that an earlier check left behind."""
     with suppress(ProcessLookupError):
-        os.kill(-1, signal.SIGKILL)  # all but init and the caller
+        os.kill(-1, signal.SIGKILL)  # Pid -1 means every process except init and the caller.
     reserve_huge_pages(0)
     Path("/sys/kernel/mm/transparent_hugepage/shmem_enabled").write_text("never")
 
@@ -49,7 +50,7 @@ def reserve_huge_pages(mib):
 
 
 def enter_cgroup(settings):
-    """Moves this process into a new cgroup. The settings have the names of version 2."""
+    """Moves this process into a new cgroup. `settings` uses the cgroup v2 names."""
     controller = next(iter(settings)).partition(".")[0]
     folder = Path(tempfile.mkdtemp(dir=GROUPS if V2 else GROUPS / controller))
     for name, value in settings.items():
@@ -75,7 +76,7 @@ def round_trip(store, name="a"):
 
 
 def opened(dram_mib, **options):
-    """A store that works, and whose pool has all the memory that it is going to take."""
+    """Opens a store, checks that it works, and waits until its pool is populated."""
     store = kvstore.open(SPEC, dram=dram_mib * MIB, timeout_s=PATIENCE_S, **options)
     assert round_trip(store)
     assert store.settle(PATIENCE_S)
@@ -93,7 +94,7 @@ def refusal(dram_mib, **options):
 
 
 def start_node(*flags, before=()):
-    """Returns the process and its address. Its log is in its pipe."""
+    """Starts a node, and returns its process and address. The log goes to the stderr pipe."""
     command = [*before, sys.executable, "-m", "kvstore", "node", "--listen=127.0.0.1:0", *flags]
     node = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     address = node.stdout.readline().strip()
@@ -116,7 +117,8 @@ def finding(about):
 
 def page_cache_is_free_memory():
     group = enter_cgroup({"memory.max": 300 * MIB})
-    with Path("/dev/vda").open("rb", 0) as weights:  # Its cache lasts while it is open.
+    # A block device's page cache lasts only while the device is open.
+    with Path("/dev/vda").open("rb", 0) as weights:
         for _ in range(350):
             weights.read(MIB)
         assert used_bytes(group) > 250 * MIB
@@ -143,9 +145,10 @@ def a_growing_pool_stops_below_the_limit_and_goes_on_when_it_is_raised():
 
 
 def _mock_engine(root, together, growth_bytes):
-    """It reports the cache of four H100s."""
+    """Acts as an engine with the KV cache of four H100s, and fills its private node."""
     size = capacity.private_bytes(200 << 30, 4, capacity.read_rooms(root))
-    together.wait()  # Each has seen all memory free, which is the worst case.
+    # In this worst case, both engines size their nodes while all memory is still free.
+    together.wait()
     with closing(private_node.PrivateNode(kvstore.StoreOptions(dram=size))) as node:
         store = connect(node.address)
         for number in range(size // MIB + 20):
@@ -163,8 +166,9 @@ def _mock_engine(root, together, growth_bytes):
 
 def two_engines_fill_their_private_nodes_and_then_grow():
     enter_cgroup({"memory.max": 1200 * MIB})
-    capacity.PRIVATE_BYTES_MIN = 4 * MIB  # The guest has a MiB for each GiB of a real host.
-    private_node._START_S = 3 * PATIENCE_S  # Two interpreters start under emulation.
+    # The guest is scaled down to 1 MiB for each GiB of a real host.
+    capacity.PRIVATE_BYTES_MIN = 4 * MIB
+    private_node._START_S = 3 * PATIENCE_S  # Starting two interpreters under emulation is slow.
     root, killed = Path(tempfile.mkdtemp()), kernel_log()
     for name in ("proc", "sys"):
         (root / name).symlink_to(f"/{name}")
@@ -202,14 +206,15 @@ def a_pod_without_huge_pages_takes_ordinary_ones():
 
 
 def hide_cgroups():
-    """A container does not see its pod's limits."""
-    assert ctypes.CDLL(None).unshare(0x20000) == 0  # CLONE_NEWNS
+    """Hides the cgroup files, as in a container that cannot see its pod's limits."""
+    assert ctypes.CDLL(None).unshare(0x20000) == 0  # The flag is CLONE_NEWNS.
     subprocess.run(["mount", "-t", "tmpfs", "none", GROUPS], check=True)
 
 
 def a_hidden_limit_of_no_huge_pages_is_found_by_trying():
     reserve_huge_pages(128)
-    enter_cgroup({"hugetlb.2MB.max": 0})  # Mapping works, and populating fails.
+    # Under this limit, mapping huge pages succeeds but populating them fails.
+    enter_cgroup({"hugetlb.2MB.max": 0})
     hide_cgroups()
     assert opened(32).usage().pages == "4 KiB"
 
@@ -223,7 +228,7 @@ def a_node_that_cannot_populate_its_pool_ends_with_an_error():
     assert re.search("only 16 MiB of its 64 MiB.*huge_pages=off", node.stderr.read())
 
 
-# ---- two sockets ---------------------------------------------------------------------------------
+# ---- two CPU sockets -----------------------------------------------------------------------------
 
 
 def share_on_socket_1(**options):
@@ -296,7 +301,8 @@ def an_engine_that_is_not_root_shares_memory_by_its_group():
     token.chmod(0o600)
     os.setgid(7400)
     _, address = start_node("--dram=16MiB", f"--socket={folder}/node.sock", f"--token-file={token}")
-    assert round_trip(connect(address, token="secret"))  # It imports what a user cannot read here.
+    # Run once as root, to import modules that an ordinary user cannot read in the guest.
+    assert round_trip(connect(address, token="secret"))
 
     def transport_of(groups):
         os.setgroups(groups)
@@ -319,7 +325,7 @@ def root_without_the_capability_has_a_limit_on_locked_memory():
     libc, sets = ctypes.CDLL(None), (ctypes.c_uint32 * 6)()
     header = (ctypes.c_uint32 * 2)(0x20080522, 0)
     assert libc.capget(header, sets) == 0
-    sets[0] &= ~(1 << 14)  # CAP_IPC_LOCK
+    sets[0] &= ~(1 << 14)  # Bit 14 is CAP_IPC_LOCK.
     assert libc.capset(header, sets) == 0
     assert finding("locked memory").found == "8 MiB at most"
     assert "locked memory is 8 MiB" in refusal(16, lock_memory=True)
@@ -413,7 +419,8 @@ def systemd_keeps_the_pool_at_a_restart_and_frees_it_at_a_stop():
 
     def control(verb, starts):
         subprocess.run(["systemctl", "--user", verb, "node"], check=True)
-        assert log.read_text().count("listening") == starts  # systemctl has waited for that.
+        # systemctl returns only after the node is listening.
+        assert log.read_text().count("listening") == starts
 
     before = shared_mib()
     control("start", 1)

@@ -4,6 +4,6 @@ from guest import prepare
 
 @pytest.fixture(scope="session")
 def folder(tmp_path_factory):
-    """It has the guests' kernel and their first file system."""
+    """Returns a folder with the guests' kernel and initramfs."""
     prepare(made := tmp_path_factory.mktemp("guests"))
     return made

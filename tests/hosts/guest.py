@@ -1,9 +1,8 @@
-"""Debian's kernel under QEMU's emulation, with this machine's files read-only.
+"""Runs Debian's kernel in QEMU, with the host's files mounted read-only.
 
-A guest has no network but its links to another guest, which are pairs of sockets.
-
-The guest runs agent.py, which takes the name of a check from the console and answers there.
-It shows behaviour, never speed. Needs Debian's qemu-system-x86, busybox-static, cpio and kmod.
+A guest's only network is its socket-pair links to another guest. It runs agent.py, which reads a
+check's name from the console and prints the result. Emulation tests behaviour, never speed.
+Requires Debian's qemu-system-x86, busybox-static, cpio and kmod.
 """
 
 import itertools
@@ -66,7 +65,7 @@ def _run(*words, **options):
 
 
 def prepare(folder):
-    """Unpacks the kernel into this folder, and makes the guests' first file system."""
+    """Unpacks the kernel into `folder`, and builds the guests' initramfs."""
     wanted = _run("apt-cache", "depends", "linux-image-amd64", text=True)
     version = re.search(r"Depends: linux-image-(\S+)", wanted)[1]
     _run("apt-get", "download", "-qq", f"linux-image-{version}", cwd=folder)
@@ -89,9 +88,10 @@ def prepare(folder):
 
 
 class Guest:
-    """A host with a disk of zeros, and cgroups of version 1 or 2.
+    """An emulated host with an empty disk, and cgroups v1 or v2.
 
-    Without `links` it has two sockets of 1 GiB. `libraries` is a folder that is searched first.
+    Without `links` it has two CPU sockets with 1 GiB each. `libraries` is a folder that is searched
+    first for shared libraries.
     """
 
     def __init__(self, folder, cgroups=2, *, checks="checks", links=(), libraries=""):
@@ -123,14 +123,14 @@ class Guest:
         self._booted = False
 
     def begin(self, name):
-        """Starts a function of its checks in a process of its own."""
+        """Starts the check `name` in a new guest process, without waiting for it."""
         if not self._booted:
             self._read_answer(BOOT_S)
             self._booted = True
         self._process.stdin.write(f"{name}\n".encode())
 
     def check(self, name):
-        """Runs such a function, and shows what it has printed."""
+        """Runs the check `name` in the guest, and fails with its output if it does not pass."""
         self.begin(name)
         said, code = self._read_answer(CHECK_S)
         assert code == 0, said

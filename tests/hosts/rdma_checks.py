@@ -1,4 +1,4 @@
-"""What the tests of RDMA do inside two guests, as root. One runs `serve`, and the other the checks.
+"""RDMA checks that run as root in two QEMU guests. One guest runs `serve`, the other the checks.
 
 Link 0 is for TCP. Links 1 and 2 each have a Soft-RoCE NIC at both ends.
 """
@@ -30,7 +30,8 @@ if "kvstore_cgroups=" not in Path("/proc/cmdline").read_text():
     sys.exit("this is no guest of the tests")
 
 NODE, SUPERVISOR = "10.9.0.1:7400", ("10.9.0.1", 7000)
-MASTER, FAR, NEAR = "10.9.0.1:7500", "10.9.0.1:7401", "10.9.0.2:7401"  # a cluster
+# The cluster checks use a master, a remote node and a local node.
+MASTER, FAR, NEAR = "10.9.0.1:7500", "10.9.0.1:7401", "10.9.0.2:7401"
 SPEC = kvstore.BlockSpec("m", block_bytes=1 << 18)
 BLOCKS = 8
 TOKEN, LOG = Path("/run/token"), Path("/run/node.log")
@@ -44,7 +45,7 @@ def run(words):
 
 
 def reset_host():
-    """The checks restore their links themselves."""
+    """Does nothing, because the RDMA checks restore their links themselves."""
 
 
 def join_links(host):
@@ -80,7 +81,7 @@ def _node(address=NODE, dram="32MiB", **more):
 
 
 def be_patient():
-    """Sixteen ranks share one emulated CPU, and their slowness is neither a stall nor a miss."""
+    """Raises timeouts, so that 16 ranks on one emulated CPU do not cause stalls or misses."""
     reports = ("master_turn", "put_report", "put_report_far")
     for name in ("rdma_try_max", "rdma_node_read", "rdma_probe", *reports):
         _core.set_timing_s(name, 30)
@@ -109,16 +110,17 @@ def cost(pid):
 
 
 def serve():
-    """Answers each connection with whether the node runs, its cost, and its log.
+    """Supervises the node, and replies to each connection with its liveness, resource use and log.
 
-    "restart" kills it, and "cluster" puts a master and a member in its place.
+    The command "restart" restarts the node, and "cluster" replaces it with a master and a member.
     """
     join_links(1)
     LOG.touch()
     node = started(_node)
     with socket.create_server(SUPERVISOR) as server:
         while True:
-            with server.accept()[0] as peer, suppress(OSError):  # of a mere look
+            # A peer that only probes the port may disconnect early.
+            with server.accept()[0] as peer, suppress(OSError):
                 if (word := peer.recv(64)) in (b"restart", b"cluster"):
                     node.kill()
                     node.join()
@@ -129,7 +131,8 @@ def serve():
                 peer.sendall(
                     "{} {} {}\n{}".format(node.is_alive(), *figures, LOG.read_text()).encode()
                 )
-                peer.shutdown(socket.SHUT_WR)  # A new node has inherited it.
+                # Closing is not enough, because a newly forked node inherits the socket.
+                peer.shutdown(socket.SHUT_WR)
 
 
 # ---- the client's host ---------------------------------------------------------------------------
@@ -183,7 +186,7 @@ def packets():
 
 
 def round_trip(store, count=BLOCKS, **where):
-    """Returns how many of its two calls have failed. No byte may be wrong."""
+    """Puts and gets random blocks, and verifies the bytes. Returns the number of failed calls."""
     name = os.urandom(8).hex()
     blocks = np.frombuffer(os.urandom(count << 18), np.uint8).reshape(count, -1)
     keys, back = [f"{name}/{n}" for n in range(count)], np.zeros_like(blocks)
@@ -200,14 +203,14 @@ def round_trip(store, count=BLOCKS, **where):
 
 @contextmanager
 def traffic(store):
-    """Yields the list of what its round trips have returned or raised."""
+    """Runs round trips in the background, and yields the list of their results and exceptions."""
     results, stop = [], threading.Event()
 
     def work():
         for _ in itertools.takewhile(lambda _: not stop.is_set(), range(10_000)):
             try:
                 results.append(round_trip(store))
-            except (AssertionError, kvstore.KvstoreError) as error:  # noqa: PERF203 - a round trip
+            except (AssertionError, kvstore.KvstoreError) as error:  # noqa: PERF203 - I/O dominates
                 results.append(error)
 
     (thread := threading.Thread(target=work)).start()
@@ -255,7 +258,8 @@ def one_link_fails_then_both_and_they_return():
                 count = len(results)
                 until(lambda count=count: len(results) > count + 2)
             assert "over TCP" in store.transport_reason
-            time.sleep(45)  # UCX sends a keepalive every 20 s, also over a link that is down.
+            # Wait for UCX's keepalives, which it sends every 20 s even over a dead link.
+            time.sleep(45)
             restore(1)
             restore(2)
             print("back after", until(lambda: states(store) == ["active"] * 2, 30), "s")
@@ -265,13 +269,14 @@ def one_link_fails_then_both_and_they_return():
         print(results, *store.paths(), sep="\n")
         assert set(results) == {0}
         print("descriptors here and at the node:", first, descriptors())
-        until(lambda: all(descriptors() <= first + 6), 60)  # TCP has opened connections.
+        # The margin allows for the connections of the TCP fallback.
+        until(lambda: all(descriptors() <= first + 6), 60)
     assert sum("is down" in each for each in WARNINGS) == 2
     assert_node_runs()
 
 
 def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
-    """The link returns while the NIC would still repeat the read, which it does for 7 s."""
+    """The link comes back within the 7 s during which the NIC would retry the read."""
     keys, blocks = list(map(str, range(BLOCKS))), np.ones((BLOCKS, 1 << 18), np.uint8)
     with connect(timeout_s=12, nics="rxe1:1") as store:
 
@@ -287,7 +292,8 @@ def a_read_that_has_timed_out_never_lands_and_leaves_no_descriptor():
             restore(1)
             assert back.all()
             time.sleep(4)
-            assert packets()[0] - before < 100  # A block has 256, and a probe some.
+            # A block would take 256 packets, whereas probes take only a few.
+            assert packets()[0] - before < 100
             return descriptors_after_a_put()
 
         descriptors_after_a_put()
@@ -354,7 +360,7 @@ def _rank(connected, rounds, failed, moving, pausing):
 
 
 def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
-    """The far node has the ranks' blocks, and the near one shares its memory with them."""
+    """The remote node holds the ranks' blocks, and they reach the local node by shared memory."""
 
     def members():
         return _core.nodes_at(MASTER, TOKEN.read_bytes(), 60 * 10**9)[0]
@@ -364,13 +370,14 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
         until(lambda: all(a.value >= b for a, b in zip(rounds[4:], wanted, strict=True)), 300)
 
     def start_ranks(numbers):
-        for n in numbers:  # Few connect at a time, since an emulated CPU is slow.
+        for n in numbers:  # Only a few ranks connect at a time, because the emulated CPU is slow.
             ranks.append(started(_rank, up[n], rounds[n], failed[n], moving, idle[n]))
             until(lambda: len(ranks) - sum(each.value for each in up) < 4, 300)
         until(lambda: all(up[n].value for n in numbers), 300)
         return node_cost()
 
-    without_ucx = cost(os.getpid())[0]  # The node is a fork of such a process.
+    # This process is a valid baseline, because the node is forked from one like it.
+    without_ucx = cost(os.getpid())[0]
     ask_supervisor("cluster")
     near = started(_member, NEAR)
     until(lambda: listens(("10.9.0.1", 7500)) and len(members()) == 2)
@@ -417,7 +424,8 @@ def sixteen_ranks_lose_no_call_when_some_are_killed_and_a_repair_crosses_rdma():
         assert store.get(keys, back := np.zeros_like(blocks)).ok
     assert back.all()
     print("packets of the repair:", packets() - before)
-    assert sum(packets() - before) >= (1 << 18) / 1024  # TCP copies until a NIC has connected.
+    # Require only one block over RDMA, because repair uses TCP until a NIC connects.
+    assert sum(packets() - before) >= (1 << 18) / 1024
     assert_node_runs()
     near.kill()
     ask_supervisor("restart")

@@ -1,7 +1,7 @@
-"""UCX on real verbs: Soft-RoCE between two emulated hosts. rdma_checks.py has what runs in them.
+"""Tests UCX on real verbs, with Soft-RoCE between two emulated hosts that run rdma_checks.py.
 
-tests/transport/test_ucx_paths.py has the quick cases. KVSTORE_UCX_FOLDER names the libraries of
-conda-forge's UCX, and Debian's is the system's.
+tests/transport/test_ucx_paths.py has the quick cases. KVSTORE_UCX_FOLDER points to conda-forge's
+UCX libraries, and the system UCX is Debian's.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""Containers' limits, huge pages, two sockets and memory pressure, on a real kernel.
+"""Tests container limits, huge pages, NUMA and memory pressure on a real kernel in QEMU.
 
-checks.py has what runs in the guests. tests/store/test_host_memory.py has the quick cases.
+The guests run checks.py. tests/store/test_host_memory.py has the quick cases.
 """
 
 from contextlib import closing
