@@ -1,4 +1,4 @@
-"""The native tests, cross-compiled for aarch64 (Grace hosts) and run under qemu-user."""
+"""Runs the native tests, cross-compiled for aarch64 (Grace hosts) and run under qemu-user."""
 
 import os
 import shutil

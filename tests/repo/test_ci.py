@@ -1,4 +1,4 @@
-"""The check cannot pass by skipping: a failed step fails it, and so does an unnamed skip."""
+"""Tests that the CI script fails if a step fails or if a test is skipped unexpectedly."""
 
 import os
 import re
@@ -11,7 +11,7 @@ import yaml
 from nodes import until
 
 CI = Path(__file__).resolve().parents[2] / ".ci"
-# The real main() and its helpers run; the work of each step is replaced.
+# These CI steps are replaced by stubs, while the script's real main() runs.
 STEPS = """install_system lint_python lint_cpp type_check analyse_cpp native
 readme_tests checked_pytest build_packages wheel_without_compiler oldest_protobuf
 demo bash pytest python install_debian install_package micromamba test_with make cmake"""
@@ -58,7 +58,7 @@ def test_the_engines_are_set_up_once_for_their_pins_and_again_after_a_failure(tm
 @pytest.mark.parametrize(
     "broken",
     [
-        "bash() { return 1; }",  # the engines' set-up
+        "bash() { return 1; }",  # This stub fails the engines' setup.
         'python() { [ "$1" != tests/support/releases.py ]; }',
         "analyse_cpp() { return 1; }",
         'native() { [ "$1" != all ]; }',

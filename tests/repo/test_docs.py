@@ -1,4 +1,4 @@
-"""The manual agrees with the code: its links, examples, tables and signatures."""
+"""Tests that the manual agrees with the code: its links, examples, tables and signatures."""
 
 import inspect
 import re
@@ -66,7 +66,7 @@ def test_the_python_examples_of_a_page_run(page):
 
 
 def test_the_generated_tables_are_fresh():
-    """If not: python docs/generate.py"""
+    """If the tables are out of date, run `python docs/generate.py`."""
     fresh = GENERATOR["fresh"]
     for name in ("cli.md", "operations.md", "python-reference.md"):
         text = (DOCS / name).read_text()
@@ -76,7 +76,7 @@ def test_the_generated_tables_are_fresh():
 
 
 def table(text: str, title: str) -> set[str]:
-    """The names in the first column of the table with this title."""
+    """Returns the names in the first column of the table with this title."""
     rows = text[text.index(f"| {title} |") :].split("\n\n")[0].splitlines()[2:]
     return {name for row in rows for name in re.findall(r"`(\w+)`", row.split("|")[1])}
 
@@ -108,7 +108,9 @@ def test_every_public_name_and_member_is_in_the_reference(name: str) -> None:
 
 
 def test_the_table_of_what_works_has_exactly_the_exclusions_of_the_pair_tests() -> None:
-    """A row names its pairs in comments, as in <!-- token=tenant transport=shm -->."""
+    """Each row lists its feature pairs in HTML comments, as in <!-- token=tenant
+    transport=shm -->.
+    """
     found = {}
     for row in COMPATIBILITY.splitlines():
         for pair in re.findall(r"<!-- (\w+=\S+ \w+=\S+) -->", row):

@@ -1,4 +1,4 @@
-"""The scripts of examples/ run as they are and say what they should."""
+"""Tests that the scripts in examples/ run unmodified and print the expected output."""
 
 import runpy
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every test that tests/field-reports.md names exists."""
+"""Tests that every test that tests/field-reports.md names exists."""
 
 import re
 from pathlib import Path

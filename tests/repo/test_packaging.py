@@ -1,4 +1,4 @@
-"""What a user gets from an install: light imports, one version, a command, few libraries."""
+"""Tests the installed package: light imports, a consistent version, the CLI, and few libraries."""
 
 import importlib.metadata
 import itertools
@@ -19,7 +19,7 @@ from kvstore import _core
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# What the extension may need of a system: the C and C++ runtimes, nothing else.
+# The extension may link only against the C and C++ runtimes.
 LIBRARIES = {
     "libc.so.6",
     "libgcc_s.so.1",
@@ -41,7 +41,7 @@ with kvstore.open(spec, dram="64MiB") as store:
 
 
 def fresh_python(code: str, folder: Path) -> str:
-    """What a new interpreter prints, started where no source tree can be imported by chance."""
+    """Runs `code` in a new interpreter outside the source tree, and returns its output."""
     command = [sys.executable, "-c", code]
     result = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
     assert result.returncode == 0, result.stderr
@@ -90,7 +90,7 @@ def test_package_is_typed():
 
 
 def dynamic_section(path: str) -> dict[int, list[str]]:
-    """String entries of an ELF file's dynamic section by tag: needed 1, rpath 15, runpath 29."""
+    """Returns an ELF file's dynamic section strings by tag (1 NEEDED, 15 RPATH, 29 RUNPATH)."""
     data = Path(path).read_bytes()
     assert data[:6] == b"\x7fELF\x02\x01", "64-bit, little-endian"
     header_at, header_bytes, headers = struct.unpack_from("<Q14xHH", data, 32)
@@ -115,7 +115,8 @@ def test_extension_links_only_the_allowed_libraries():
     sanitizers = {name for name in section[1] if re.match(r"lib[atu]b?san\.", name)}
     assert "libc.so.6" in section[1]
     assert set(section[1]) - LIBRARIES - sanitizers == set()
-    pythons = {sysconfig.get_config_var("LIBDIR")}  # conda's Python links every extension so.
+    # conda's Python adds its library folder to every extension's search path.
+    pythons = {sysconfig.get_config_var("LIBDIR")}
     assert {*section[15], *section[29]} <= pythons, "no search path of the building machine"
 
 

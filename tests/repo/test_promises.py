@@ -1,7 +1,7 @@
-"""What a release offered keeps working: its names, its stored data, and its wire.
+"""Tests backward compatibility with each release: public names, stored data and wire protocol.
 
-The tests of mixed versions build the releases from git history (tests/support/releases.py).
-tests/engines/test_vllm_released.py has the keys of vLLM's connector.
+The mixed-version tests build the releases from git history (tests/support/releases.py).
+tests/engines/test_vllm_released.py covers the keys of the vLLM connector.
 """
 
 import json
@@ -42,7 +42,7 @@ def test_every_released_name_argument_flag_route_metric_and_field_is_still_there
 
 
 def chart_values(schema, defaults, name="values"):
-    """One line for each key that the chart takes, and for each of its types and choices."""
+    """Yields one line for each Helm chart value, and for each of its types and choices."""
     yield name
     for word in ("type", "$ref", "enum"):
         allowed = schema.get(word, [])
@@ -69,7 +69,9 @@ def unpack_ssd(version, folder):
 
 
 def stored_state(stack, folder, place, version):
-    """The master's flag for a state file or an etcd that holds what the release has stored."""
+    """Loads a release's saved state into a file or an etcd. Returns the master flag that
+    selects it.
+    """
     if place == "file":
         return f"--state={shutil.copy(GOLDEN / f'master-state-{version}.json', folder)}"
     etcd = EtcdProcess(folder)
@@ -111,8 +113,9 @@ def test_the_ssd_folders_of_a_release_open_whole(tmp_path, version, folders):
 @pytest.mark.parametrize("place", ["file", "etcd"])
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
 def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, place, version):
-    """The release has cleared a namespace twice, and has set two tenants' quotas.
-    From 0.3.0 on it has also revoked alice's first token.
+    """The saved state has a namespace that was cleared twice, and quotas for two tenants.
+
+    From 0.3.0 on, it also has a revocation of Alice's first token.
     """
     file = write_private(tmp_path / "token", "secret")
     with ExitStack() as stack:
@@ -142,7 +145,7 @@ def test_a_master_starts_with_the_state_that_the_release_has_stored(tmp_path, pl
 @OUR_ARCHIVE
 @pytest.mark.parametrize("place", ["file", "etcd"])
 def test_a_node_applies_the_removal_that_the_release_has_stored_for_it(tmp_path, place):
-    """The node that had these folders was forgotten, and then "filler 0" was removed."""
+    """In the saved state, "filler 0" was removed after `kvstore forget` dropped this SSD's node."""
     unpack_ssd("0.4.0", tmp_path)
     fillers = versioned_client.fillers()
     del fillers["filler 0"]
@@ -169,7 +172,9 @@ def released(version):
 
 
 def run(package, *arguments):
-    """Runs Python with the package in that folder; None is today's."""
+    """Runs Python with kvstore from the folder `package`, or with the current code if it is
+    None.
+    """
     done = subprocess.run(
         [sys.executable, *arguments],
         env=same_package(package=package),
@@ -201,7 +206,8 @@ class TestMixedVersions:
     @pytest.mark.parametrize("upgrade", [True, False], ids=["upgrade", "way back"])
     def test_a_node_takes_over_the_pool_and_the_ssd_of_the_other(self, released, tmp_path, upgrade):
         before, after = (released, None) if upgrade else (None, released)
-        fillers = versioned_client.fillers()  # They exceed the pool, so some are only on the SSD.
+        # The filler blocks exceed the pool, so some are stored only on the SSD.
+        fillers = versioned_client.fillers()
         with Holder(tmp_path, before) as holder, ExitStack() as stack:
 
             def start(package):
@@ -227,15 +233,16 @@ class TestMixedVersions:
 
             store, named = start(after)
             assert listed() == held
-            assert (
-                store.usage().kept_blocks >= in_dram - 1
-            )  # The SSD may bring the pinned one first.
+            # The count may be one short, if the SSD tier restores the pinned block first.
+            assert store.usage().kept_blocks >= in_dram - 1
             versioned_client.read(store)
             assert_holds(named, fillers)
 
     @pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
     def test_an_old_clients_newest_prompt_outlives_the_older_ones(self, released, tmp_path):
-        """It may be a handover, which such a client cannot say."""
+        """The newest prompt may be a prefill-to-decode handover, which an old client cannot
+        mark.
+        """
         take_turns = """if True:
             import kvstore, sys
             spec = kvstore.BlockSpec("m", block_bytes=4096)
@@ -281,7 +288,7 @@ class TestMixedVersions:
             until(lambda: store.usage().pool_bytes == 64 * MIB, 30)
             for transport in ("auto", "tcp"):
                 exchange(released, master.address, transport)
-            for node in nodes:  # Whatever placement chose above, each node is found here.
+            for node in nodes:  # Exercise each node, because placement may have skipped one above.
                 with versioned_client.connect(node.address, "tcp") as direct:
                     versioned_client.write(direct)
                 for reader in (released, None):
@@ -291,7 +298,9 @@ class TestMixedVersions:
     @pytest.mark.parametrize("version", RELEASES[1:])
     @pytest.mark.parametrize("old_master", [True, False], ids=["old master", "new master"])
     def test_blocks_and_quotas_cross_between_nodes_of_both(self, released, tmp_path, old_master):
-        """An upgrade and its way back: each node is drained into one of the other version."""
+        """Simulates an upgrade and a rollback by draining each node into one of the other
+        version.
+        """
         state = f"--state={tmp_path / 'state'}"
         master = MasterProcess(tmp_path, state, package=released if old_master else None)
         options = {"dram": 32 * MIB, "by_command": True, "master": master.address}
@@ -301,7 +310,8 @@ class TestMixedVersions:
             store = stack.enter_context(versioned_client.connect(master.address, "tcp"))
             until(lambda: store.usage().pool_bytes == 32 * MIB, 30)
             versioned_client.write(store)
-            for package in (None, released):  # The tools are of the new node's version.
+            # The command-line tools have the same version as the new node.
+            for package in (None, released):
                 new = stack.enter_context(NodeProcess(tmp_path, package=package, **options))
                 until(lambda: store.usage().pool_bytes == 64 * MIB, 30)
                 run(package, "-m", "kvstore", "drain", node.address)

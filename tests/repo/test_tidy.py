@@ -1,6 +1,6 @@
-"""A test that reads the source: who may import whom, and where vendors' code is used.
+"""Checks the source's layering: which modules may import which, and where third-party code is used.
 
-The tables below are the rules; a new file takes its place in them when it is written.
+The tables in this file are the rules. Add each new source file to them.
 """
 
 import ast
@@ -18,8 +18,8 @@ from same_tokens import code_of
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# C++'s folders from the bottom up. A file includes its own folder's headers or those of a lower
-# floor; no circles.
+# The C++ folders are listed in layers, from the bottom up.
+# A file may include headers only from its own folder or a lower layer, without cycles.
 CPP_FLOORS = [
     *(
         ["values"],
@@ -34,8 +34,8 @@ CPP_FLOORS = [
     ),
 ]
 
-# Python from the bottom up: modules of the library, then the programs, each a folder. The empty
-# name is the public face.
+# The Python layers are listed from the bottom up: library modules first, then program folders.
+# The empty name stands for kvstore/__init__.py.
 PYTHON_FLOORS = [
     ["errors", "finalize", "sizing"],
     ["text"],
@@ -54,7 +54,7 @@ PYTHON_FLOORS = [
     *(["sim", "qualify"], ["cli"], ["__main__"]),
 ]
 
-# Who includes what of the outside world. C++'s own headers have no ".h"; every other one is here.
+# Maps each system or third-party ".h" header to the files that may include it.
 VENDOR_HEADERS = {
     r"pybind11/\w+\.h|Python\.h|cxxabi\.h": r"bindings\w*\.(h|cc)",
     r"sys/(mman|resource|syscall|stat)\.h|fcntl\.h": r"(segment|host_limits|mapping)\.cc|"
@@ -80,7 +80,7 @@ VENDOR_HEADERS = {
     r"cpuid\.h": r"(copy_loop|sha256)\.cc",
 }
 
-# Which modules of ours import what is neither Python's nor ours.
+# Maps each third-party package to the kvstore modules that may import it.
 VENDOR_MODULES = {
     "numpy": r"types|keys|arguments|store|hit|transfer|paged\.\w+|"
     r"(conductor|replay|integrations|qualify)\.[\w.]+|sim\.live_engine",
@@ -100,7 +100,7 @@ VENDOR_MODULES = {
     "typer": r"cli\.\w+",
     "prometheus_client": r"daemon\.metrics|conductor\.(figures|scrape)",
     "rich": r"cli\.\w+",
-    "tomli": r"text|cli\.node|sim\.experiments",  # what Python 3.10 has for tomllib
+    "tomli": r"text|cli\.node|sim\.experiments",  # Python 3.10 uses tomli in place of tomllib.
     "tomllib": r"text|cli\.node|sim\.experiments",
     "grpc": r"master\.\w+|conductor\.(holders|masters)",
     "grpc_health": r"master\.process",
@@ -115,7 +115,8 @@ def files(*patterns: str) -> list[Path]:
 
 
 CPP = files("cpp/*/*.h", "cpp/*/*.cc")
-PRODUCT_PYTHON = [path for path in files("kvstore/**/*.py") if "_pb2" not in path.name]  # generated
+# The generated protobuf modules are exempt from these checks.
+PRODUCT_PYTHON = [path for path in files("kvstore/**/*.py") if "_pb2" not in path.name]
 
 
 def name(path: Path) -> str:
@@ -123,7 +124,7 @@ def name(path: Path) -> str:
 
 
 def module(path: Path) -> str:
-    """kvstore/replay/client.py -> replay.client; kvstore/__init__.py -> the empty name."""
+    """Returns a file's module name within kvstore, such as "replay.client", or "" for the root."""
     parts = list(path.relative_to(ROOT / "kvstore").with_suffix("").parts)
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
@@ -134,14 +135,14 @@ def tree(path: Path) -> ast.Module:
 
 
 def imports(path: Path) -> Iterator[str]:
-    """Full names of the modules a Python file imports, wherever in it."""
+    """Yields the full name of every module that a file imports, including inside functions."""
     for node in ast.walk(tree(path)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{name(path)}:{node.lineno}: imports are written in full"
             assert node.module
-            if node.module == "kvstore":  # `from kvstore import keys` may name a module
+            if node.module == "kvstore":  # `from kvstore import keys` may import a module.
                 modules = {module for floor in PYTHON_FLOORS for module in floor}
                 ours = {alias.name for alias in node.names} & modules
                 yield from (f"kvstore.{ours_name}" for ours_name in ours)
@@ -155,12 +156,12 @@ def imports(path: Path) -> Iterator[str]:
 
 
 def includes(path: Path) -> Iterator[tuple[str, str]]:
-    """(opening mark, header) of each #include: a quote for ours, an angle for the others."""
+    """Yields (opening delimiter, header) for each #include. Project headers use quotes."""
     yield from re.findall(r'^#\s*include ([<"])([^>"]+)[>"]', path.read_text(), re.MULTILINE)
 
 
 def assert_points_down(floors: list[list[str]], edges: dict[str, set[str]]) -> None:
-    """`edges`: from a file or module to others, each by the room it stands in, a dot, itself."""
+    """Asserts that no dependency points to a higher layer. Names in `edges` are "folder.file"."""
     floor = {room: level for level, rooms in enumerate(floors) for room in rooms}
 
     def room(name: str) -> str:
@@ -188,7 +189,8 @@ def test_cpp_includes_point_down():
         if path.suffix == ".h":
             headers[f"{path.parent.name}.{path.stem}"] = edges
     assert_points_down(CPP_FLOORS, everything)
-    TopologicalSorter(headers).prepare()  # raises CycleError naming the circle
+    # This call raises CycleError if the includes form a cycle.
+    TopologicalSorter(headers).prepare()
 
 
 def test_python_imports_point_down():
@@ -233,11 +235,14 @@ def test_vllms_unstable_modules_stand_in_one_of_ours():
         for target in imports(path)
         if target.split(".")[0] == "vllm" and not re.fullmatch(stable, target)
     ]
-    assert strays == []  # integrations.vllm.internals imports them by name, when they are needed.
+    # Unstable vLLM modules must be imported lazily, through integrations.vllm.internals.
+    assert strays == []
 
 
 def test_exceptions_stay_in_the_bindings():
-    """Below them only for memory, threads, descriptors or disks that the system has not got."""
+    """Outside the bindings, C++ may throw only for a lack of memory, threads, descriptors
+    or disk.
+    """
     ends = "std::(bad_alloc|system_error|length_error)|NotJournaled"
     allowed = re.compile(rf"\bthrow ({ends})\(|\bcatch \((const ({ends})&|\.\.\.)")
     pattern = re.compile(r"^[^/\"]*\b(throw|catch)\b(?!;)[^;{]*", re.MULTILINE)
@@ -247,7 +252,9 @@ def test_exceptions_stay_in_the_bindings():
 
 
 def test_no_object_deserialisation_in_the_product():
-    """Bytes from a wire or a disk are never made into objects: field reports J1 and J3."""
+    """Network and disk bytes are never unpickled or evaluated (J1, J3 in
+    tests/field-reports.md).
+    """
     modules = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "yaml", "code"}
     calls = {"eval", "exec", "compile", "__import__"}
     found = []
@@ -263,19 +270,20 @@ def test_no_object_deserialisation_in_the_product():
 
 
 def test_no_wall_clock_in_the_product():
-    """Leases and deadlines are judged by a monotonic clock only: field report G5. The log
-    only shows the time.
+    """Leases and deadlines must use a monotonic clock (G5 in tests/field-reports.md).
+
+    The log uses the wall clock only to display the time.
     """
     pattern = r"\btime\.time(_ns)?\(|system_clock|gettimeofday|CLOCK_REALTIME"
     pattern += r"|\bdatetime\.(?!fromisoformat)"  # Parsing a trace's dates reads no clock.
     product = [*CPP, *PRODUCT_PYTHON]
     found = [name(path) for path in product if re.search(pattern, path.read_text())]
-    # The ages of blocks on an SSD must outlive a reboot.
+    # disks.cc needs the wall clock, because the ages of SSD blocks must survive a reboot.
     assert sorted(found) == ["cpp/disk/disks.cc", "kvstore/daemon/log.py"]
 
 
 def test_no_name_is_two_types():
-    """The linker would take one's methods for the other's, wherever they are not inlined."""
+    """If two C++ types shared a name, the linker would mix up their non-inlined methods."""
     seen = {}
     for path in [*ROOT.glob("cpp/*/*.h"), *ROOT.glob("tests/cpp/*.h")]:
         text = path.read_text()
