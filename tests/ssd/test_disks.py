@@ -1,4 +1,4 @@
-"""Several disks under one store: they come, go, grow and fail alone."""
+"""Tests that each disk of an SSD tier can be added, removed, resized or lost independently."""
 
 import os
 import shutil
@@ -22,7 +22,7 @@ opened = partial(kvstore.open, SPEC, dram="4MiB", ssd_capacity="32MiB", timeout_
 
 @pytest.fixture
 def folders(tmp_path):
-    """Two disks that hold 400 blocks."""
+    """Returns two disks that hold 400 blocks."""
     both = [tmp_path / "one" / "ssd", tmp_path / "two" / "ssd"]
     for folder in both:
         folder.parent.mkdir()
@@ -44,7 +44,7 @@ def in_own_mounts(script, *arguments):
 
 @pytest.mark.parametrize("capacities", [("40MiB", "64MiB"), ("300MiB", "32MiB")])
 def test_another_capacity_keeps_what_is_stored(folders, capacities):
-    """At 300 MiB four regions become one, and then four again."""
+    """Growing to 300 MiB merges every four regions into one, and shrinking splits them again."""
     wanted = names(400)
     for capacity in capacities:
         with opened(ssd=folders, ssd_capacity=capacity) as store:
@@ -105,7 +105,7 @@ def test_a_disk_whose_journal_cannot_be_opened_is_left_out(folders, caplog):
 
 @pytest.mark.parametrize("failing", [0, 1])
 def test_a_disk_fails_alone_and_brings_nothing_back(folders, failing):
-    """The process may no longer write to any file of that disk."""
+    """The test fails one disk by replacing its open files with a read-only descriptor."""
     with opened(ssd=folders) as store:
         unwritable = os.open(os.devnull, os.O_RDONLY)
         for link in Path("/proc/self/fd").iterdir():
@@ -125,10 +125,11 @@ def test_a_disk_fails_alone_and_brings_nothing_back(folders, failing):
         assert held(store, names(100, 2000)) == names(100, 2000)
 
 
-@pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")  # The archive is ours.
+# The tar extraction warning is harmless, because the archive is a checked-in fixture.
+@pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning")
 @pytest.mark.parametrize("order", ["one two three", "three one two"])
 def test_three_folders_of_the_release_open_whole(tmp_path, order):
-    """The release put 150 blocks, the name of each repeated, and removed every tenth."""
+    """Version 0.1.0 put 150 blocks, each filled with its own name, and removed every tenth."""
     with tarfile.open(TESTS / "golden" / "ssd-three-0.1.0.tar.xz") as archive:
         archive.extractall(tmp_path)
     tier = {"ssd": [tmp_path / name for name in order.split()], "ssd_capacity": "16MiB"}

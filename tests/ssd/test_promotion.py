@@ -1,4 +1,4 @@
-"""Gets and chains that exceed the DRAM, and blocks that are promoted ahead of their loads."""
+"""Tests gets and chains that exceed the DRAM, and blocks that are promoted ahead of their loads."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +20,8 @@ DRAM = 8 * MIB
 
 @pytest.fixture(params=["embedded", "shm", "tcp", pytest.param("cluster", marks=pytest.mark.slow)])
 def store(request, tmp_path, set_timing):
-    set_timing(settling=0)  # Until then the nodes answer a match, and name no tier.
+    # Skip the master's startup wait, during which matches go to the nodes and report no tier.
+    set_timing(settling=0)
     tiers = {"dram": DRAM, "ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
     with ExitStack() as stack:
         if request.param == "embedded":
@@ -114,7 +115,8 @@ def test_a_get_is_a_miss_while_pins_hold_all_the_dram(tmp_path):
 
 
 def test_a_queue_of_prefetches_takes_a_quarter_of_the_dram_and_follows_the_loads(store):
-    queue = [names(16, 100 * request) for request in range(12)]  # Each is an eighth of the DRAM.
+    # Each request takes an eighth of the DRAM.
+    queue = [names(16, 100 * request) for request in range(12)]
     recent = names(200, 5000)
     for chain in (*queue, recent):
         put(store, chain)
@@ -134,7 +136,7 @@ def test_the_first_chunks_of_a_paged_load_do_not_push_the_last_off_a_full_tier(t
     group = kvstore.KVGroup("full", layers=1, kv_heads=8, head_dim=128, dtype="float16")
     tiers = {"dram": "32MiB", "ssd": tmp_path, "ssd_capacity": "64MiB"}
     with kvstore.open(kvstore.GroupSpec("m", groups=[group]), timeout_s=60, **tiers) as store:
-        pages = np.ones((400, 2, 8, 16, 128), np.float16)  # Each has 64 KiB.
+        pages = np.ones((400, 2, 8, 16, 128), np.float16)  # Each page takes 64 KiB.
         cache = store.register_groups({0: [pages]})
         chains = [store.keys([n] * 16 * blocks) for n, blocks in enumerate((400, 330, 330, 330))]
         for keys in chains:

@@ -1,4 +1,4 @@
-"""A full SSD tier evicts by last use, block by block."""
+"""Tests that a full SSD tier evicts by last use, block by block."""
 
 import random
 import signal
@@ -23,7 +23,7 @@ def opened(tmp_path):
 
 
 def churn(store, used, others, length=BLOCK):
-    """Puts other blocks, and touches the used ones after every MiB of them."""
+    """Puts the blocks `others`, and touches the blocks `used` once per MiB."""
     step = max(1, MIB // length)
     for first in range(0, len(others), step):
         store.touch(used)
@@ -39,7 +39,8 @@ def test_used_blocks_stay_in_place_while_their_neighbours_go(opened, tmp_path, d
         put(store, first)
         churn(store, used, later)
         assert store.exists(used).all()
-        assert store.exists(first[1:-80:2]).mean() < 0.25  # A sixteenth of the tier may linger.
+        # Old blocks may linger in up to a sixteenth of the tier.
+        assert store.exists(first[1:-80:2]).mean() < 0.25
         assert store.exists(later[-250 * disks :]).all()
         assert store.usage().ssd_written_bytes <= len(first + later) * BLOCK
         assert store.usage().ssd_read_bytes == 0
@@ -60,7 +61,7 @@ def test_the_order_of_use_outlives_a_restart(opened):
 
 
 def test_small_and_large_blocks_share_a_disk_by_their_age(opened):
-    """A hybrid model saves a state of many times the size of its attention blocks."""
+    """The sizes imitate a hybrid model, whose state is much larger than its attention blocks."""
     chooser, last_use = random.Random(1), {}
     sizes = [16 << 10] * 9 + [300 << 10]
     with opened(dram="8MiB", ssd_capacity="64MiB") as store:
@@ -109,7 +110,8 @@ def test_a_replica_on_ssd_stays_while_the_other_one_is_used(tmp_path, set_timing
             used = names(200)[:80:2]
             for turn in range(1, 7):
                 assert held(read, used) == used
-                time.sleep(1.2)  # The use goes through the master, and nothing shows its arrival.
+                # The master forwards the access to the other replica, with no signal to wait for.
+                time.sleep(1.2)
                 put(store, names(80, 1000 * turn))
             assert unread.exists(used).all()
             assert unread.exists(names(120)[1::2]).mean() < 0.6
@@ -149,7 +151,8 @@ def test_a_kill_while_gaps_are_filled_spares_what_stays_and_undoes_no_removal(
     with opened() as store:
         assert not store.exists(removed).any()
         listed = [entry.text for entry in store.list()]
-        assert held(store, listed) == listed  # The journal names nothing that was overwritten.
-        assert store.exists(names(120)).all()  # The last ones have never left the DRAM.
+        assert held(store, listed) == listed  # The journal lists no block that was overwritten.
+        # Check only the first blocks, because the last ones never left DRAM.
+        assert store.exists(names(120)).all()
         assert len(listed) * BLOCK >= 23 * MIB
         store.audit()

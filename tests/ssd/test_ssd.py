@@ -1,4 +1,4 @@
-"""The SSD tier: what memory has no room for is read right or not at all, after restarts too."""
+"""Tests that blocks demoted to the SSD tier read back correctly or miss, even after restarts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvstore.replay.workload import read_trace
 
 @pytest.fixture
 def reopen(tmp_path: Path) -> Iterator[Open]:
-    """Opens the same store again and again; each is closed before the next."""
+    """Provides a function that closes the store, if it is open, and opens it again."""
     opened: list[kvstore.Store] = []
 
     def again(**changed: object) -> kvstore.Store:
@@ -49,12 +49,12 @@ def reopen(tmp_path: Path) -> Iterator[Open]:
         store.close()
 
 
-# ---- down and up ---------------------------------------------------------------------------------
+# ---- demotion and promotion ----------------------------------------------------------------------
 
 
 def test_what_memory_has_no_room_for_is_read_from_the_disk(reopen: Open) -> None:
     store = reopen()
-    wanted = names(1000)  # four times the pool
+    wanted = names(1000)  # These blocks are four times the size of the pool.
     put(store, wanted)
     assert store.exists(wanted).all()
     match = store.match_prefix(wanted)
@@ -70,11 +70,12 @@ def test_what_memory_has_no_room_for_is_read_from_the_disk(reopen: Open) -> None
 
 @pytest.mark.parametrize("policy", ["lru", "adaptive"])
 def test_a_get_does_not_push_its_own_blocks_off_a_full_disk(reopen, policy):
-    """Its promotions demote other blocks, whose room comes from the oldest regions."""
+    """The get's promotions demote other blocks, which evicts the SSD's oldest regions."""
     store = reopen(ssd_capacity="32MiB", policy=policy)
     put(store, wanted := names(1500))
     assert store.settle()
-    leaving = 3 * MIB // BLOCK  # These regions may have been given up already.
+    # Skip the oldest 3 MiB, whose regions may already be marked for eviction.
+    leaving = 3 * MIB // BLOCK
     oldest = list(itertools.compress(wanted, store.exists(wanted)))[leaving:][:200]
     back = np.zeros((len(oldest), BLOCK), np.uint8)
     assert store.get(oldest, back).ok
@@ -83,7 +84,7 @@ def test_a_get_does_not_push_its_own_blocks_off_a_full_disk(reopen, policy):
 
 
 def test_a_block_below_is_one_block(reopen: Open) -> None:
-    """First writer wins, wherever the first one's bytes are; and each is listed once."""
+    """The first writer wins in either tier, and each block is listed only once."""
     store = reopen()
     wanted = names(600)
     put(store, wanted)
@@ -94,11 +95,11 @@ def test_a_block_below_is_one_block(reopen: Open) -> None:
 
 
 def test_a_get_from_the_disk_fills_targets_of_any_shape(reopen: Open) -> None:
-    """In pieces, longer than the block, or too short: as a get from memory does."""
+    """Strided, oversized and undersized targets must behave as they do in a get from DRAM."""
     store = reopen()
     wanted = names(600)
     put(store, wanted)
-    some = [*wanted[:4], wanted[-1]]  # the last is in memory
+    some = [*wanted[:4], wanted[-1]]  # Only the last of these blocks is in DRAM.
     assert store.match_prefix(some).on_disk == 4
     pieces = np.zeros((BLOCK // 16, 2, 16), np.uint8)[:, 0]
     longer = np.full(BLOCK + 100, 7, np.uint8)
@@ -132,7 +133,7 @@ def test_prefetch_and_pin_bring_blocks_up(reopen: Open) -> None:
     assert store.prefetch([*wanted[:20], "never put"]) == 20
     before = store.usage().ssd_read_bytes
     assert held(store, wanted[:20]) == wanted[:20]
-    assert store.usage().ssd_read_bytes == before  # they were in memory
+    assert store.usage().ssd_read_bytes == before  # The blocks were already in DRAM.
     assert store.pin(wanted[100:110]) == 10
     assert store.usage().pinned_blocks == 10
 
@@ -143,7 +144,8 @@ def test_a_full_disk_forgets_its_oldest_and_keeps_what_is_used(reopen: Open) -> 
     put(store, names(2000))
     favourites = names(30, 9000)
     put(store, favourites)
-    assert len(held(store, favourites)) == 30  # seen twice: worth writing to a full disk
+    # A second access makes these blocks eligible for a full disk.
+    assert len(held(store, favourites)) == 30
     for first in range(2000, 6000, 500):
         put(store, names(500, first))
         assert len(held(store, favourites)) == 30
@@ -178,7 +180,7 @@ def test_a_block_that_finds_no_room_is_a_miss_at_once(reopen: Open) -> None:
     put(store, names(600))
     pinned = names(300, 1000)
     put(store, pinned)
-    assert sum(store.pin([name]) for name in pinned) == 256  # all that memory has room for
+    assert sum(store.pin([name]) for name in pinned) == 256  # DRAM has room for exactly 256 blocks.
     began = time.monotonic()
     assert held(store, names(3)) == []
     assert_within(time.monotonic() - began, 5)
@@ -186,7 +188,7 @@ def test_a_block_that_finds_no_room_is_a_miss_at_once(reopen: Open) -> None:
     assert held(store, names(3)) == names(3)
 
 
-# ---- out -----------------------------------------------------------------------------------------
+# ---- removal -------------------------------------------------------------------------------------
 
 
 def test_what_is_removed_or_cleared_stays_gone(reopen: Open) -> None:
@@ -197,7 +199,7 @@ def test_what_is_removed_or_cleared_stays_gone(reopen: Open) -> None:
     put(other, wanted[:50])
     assert store.remove(wanted[:100]) == 100
     assert not store.exists(wanted[:100]).any()
-    other.close()  # the last one saves
+    other.close()  # Closing the last handle saves the blocks to the SSD.
     store = reopen()
     assert not store.exists(wanted[:100]).any()
     assert store.exists(wanted[100:]).all()
@@ -240,7 +242,7 @@ def test_a_lost_journal_begins_anew(reopen: Open, tmp_path: Path) -> None:
 
 
 def test_an_older_journal_is_refused(reopen: Open, tmp_path: Path) -> None:
-    """It would bring back what was removed since."""
+    """An old journal would restore blocks that were removed after it was written."""
     journal = tmp_path / "ssd" / "journal" / "data.mdb"
     wanted = names(600)
     put(reopen(), wanted)
@@ -308,7 +310,9 @@ KILLED = """
 
 
 def killed_and_opened(folder: Path, seed: int) -> int:
-    """Whatever a process was at when it was killed: right bytes or a miss, and gone is gone."""
+    """Kills a writer and reopens its store. No block may be wrong, and no removed one may
+    return.
+    """
     script = textwrap.dedent(KILLED)
     with subprocess.Popen(
         [sys.executable, "-c", script, str(folder), str(seed)],
@@ -362,7 +366,7 @@ def test_a_restart_keeps_the_youngest_of_a_memory_larger_than_the_disk(reopen: O
 
 
 def test_a_closed_store_leaves_its_folder_to_others(reopen: Open) -> None:
-    """Also where a view still holds its memory, or a forked child its descriptors."""
+    """The folder is released even if a view or a forked child still holds the store's resources."""
     store = reopen()
     put(store, names(10))
     view = store.match_prefix(names(1)).__enter__().views()[0][0]
@@ -380,7 +384,7 @@ def test_a_closed_store_leaves_its_folder_to_others(reopen: Open) -> None:
 
 
 def test_a_journal_that_was_cut_short_is_refused(reopen: Open, tmp_path: Path) -> None:
-    """It is mapped: what is missing would end the process."""
+    """The journal is memory-mapped, so reading a truncated one would crash the process."""
     put(reopen(), names(1500), 4096)
     reopen(ssd=(), ssd_capacity=None)
     journal = tmp_path / "ssd" / "journal" / "data.mdb"
@@ -396,7 +400,7 @@ def test_a_journal_that_was_cut_short_is_refused(reopen: Open, tmp_path: Path) -
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
 def test_clients_of_a_node_read_its_disk(tmp_path: Path, transport: str) -> None:
-    """A node that was killed, too, serves what its disk had."""
+    """A node serves the blocks on its SSD even after it was killed and restarted."""
     wanted = names(1000)
     with NodeProcess(
         tmp_path, by_command=True, dram=16 * MIB, ssd=tmp_path / "ssd", ssd_capacity="128MiB"
@@ -423,7 +427,8 @@ def test_pin_and_prefetch_wait_for_a_nodes_disk_as_their_timeout_allows(tmp_path
     set_timing(ssd_promote=0)
     wanted, disk = names(600), {"ssd": tmp_path / "ssd", "ssd_capacity": "128MiB"}
     with (
-        NodeProcess(tmp_path, dram=16 * MIB, timeout_s=0, **disk) as node,  # no wait of its own
+        # With timeout_s=0, only the client's timeout makes the node wait for its disk.
+        NodeProcess(tmp_path, dram=16 * MIB, timeout_s=0, **disk) as node,
         kvstore.connect(node.address, SPEC, timeout_s=CALL_TIMEOUT_S) as store,
     ):
         put(store, wanted)
@@ -433,7 +438,7 @@ def test_pin_and_prefetch_wait_for_a_nodes_disk_as_their_timeout_allows(tmp_path
         assert store.match_prefix(wanted[:20]).on_disk == 0
 
 
-# ---- what cannot be ------------------------------------------------------------------------------
+# ---- invalid configurations ----------------------------------------------------------------------
 
 
 def test_one_owner_a_folder(reopen: Open, tmp_path: Path) -> None:
@@ -485,7 +490,7 @@ def test_several_devices(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.trace
 def test_a_trace_with_a_restart_in_the_middle(trace_dir: Path, tmp_path: Path) -> None:
-    """Memory for 3,000 blocks and a disk for all: as many hits as one pool without end."""
+    """DRAM for 3,000 blocks and an SSD for the rest must hit as often as an unlimited pool."""
     requests = list(read_trace(trace_dir / "conversation_trace.jsonl.gz"))
     options = ReplayOptions(block_bytes=16 << 10, capacity_blocks=3000)
     opened = partial(kvstore.open, ssd=tmp_path / "ssd", ssd_capacity="4GiB")

@@ -1,4 +1,4 @@
-"""The SSD tier at its limits: too little memory, a full disk, a disk that fails, a node away."""
+"""Tests the SSD tier with too little DRAM, a full disk, a failing disk, and an absent node."""
 
 from __future__ import annotations
 
@@ -72,7 +72,9 @@ def test_inspect_counts_what_a_restart_finds(opened: Open, tmp_path: Path) -> No
 
 @pytest.mark.parametrize(("damage", "left"), [("torn", 31), ("header", 0), ("cut", 16)])
 def test_a_damaged_file_costs_misses(opened: Open, tmp_path: Path, damage: str, left: int) -> None:
-    """`torn`: half of a region and half a block never arrived. `cut`: under a store that runs."""
+    """`torn` zeroes half a region plus half a block. `cut` truncates the file of a running
+    store.
+    """
     with opened() as store:
         put(store, names(40))
     path = tmp_path / "ssd" / "blocks"
@@ -97,8 +99,9 @@ def test_of_a_chain_larger_than_memory_the_head_comes_up(opened: Open) -> None:
     with opened() as store:
         put(store, chain)
     with opened() as store:
-        assert held(store, chain) == chain  # memory has its tail
-        until(lambda: hit_blocks() == 4 * MIB // BLOCK)  # a hit waits only briefly for the disk
+        assert held(store, chain) == chain  # This read leaves the chain's suffix in DRAM.
+        # Retry, because a hit waits only briefly for promotions.
+        until(lambda: hit_blocks() == 4 * MIB // BLOCK)
         assert held(store, chain) == chain
         assert store.get(chain, [bytearray(BLOCK) for _ in chain]).blocks == len(chain)
         store.audit()
@@ -126,7 +129,7 @@ def test_a_write_budget_is_a_bound_within_which_reused_blocks_go_first(opened: O
     bytes_a_second, began = 4 * MIB, time.monotonic()
     with opened(ssd_write_budget=bytes_a_second * 86_400 / (32 * MIB)) as store:
         time.sleep(1)
-        for number in range(100):  # This is ten times as much as the budget has.
+        for number in range(100):  # The loop puts ten times the write budget.
             put(store, names(10, 10 * number))
             if number % 4 == 0:
                 store.touch(names(1, 10 * number))
@@ -147,7 +150,7 @@ def test_a_stop_warns_of_pins_beyond_the_write_budget(opened: Open, caplog) -> N
 
 @pytest.mark.parametrize("prompts", range(60, 64))
 def test_a_stop_keeps_old_pins_in_a_full_tier(tmp_path, prompts) -> None:
-    """It depends on how full the last region is, so each of four prompts is tried."""
+    """The result depends on how full the last region is, so four prompt counts are tried."""
     spec, data = kvstore.BlockSpec("m", block_bytes=16384), np.ones((48, 16384), np.uint8)
     options = {"dram": "8MiB", "ssd": tmp_path, "ssd_capacity": "16MiB", "timeout_s": 30}
     with kvstore.open(spec, **options) as store:
@@ -202,12 +205,13 @@ def test_a_node_whose_journal_cannot_be_opened_serves_dram(tmp_path: Path, remov
 def test_a_full_disk_can_admit_only_what_is_put_a_second_time(opened: Open) -> None:
     with opened(ssd_admission="reused") as store:
         put(store, names(700))
-        again = names(200, 1000)  # three times what memory holds
+        again = names(200, 1000)  # These blocks are three times the size of DRAM.
         put(store, again)
         assert not store.exists(again[:100]).any()
         assert store.usage().ssd_refused > 100
         put(store, again)
-        assert store.exists(again[:100]).sum() > 85  # a few refusals displace one another
+        # The admission filter forgets a few refused keys through collisions.
+        assert store.exists(again[:100]).sum() > 85
 
 
 def test_blocks_too_large_for_the_disk_are_told(
@@ -238,7 +242,7 @@ def test_a_stop_keeps_hot_blocks_whose_copies_are_the_oldest(opened: Open) -> No
     with opened() as store:
         put(store, hot)
     with opened() as store:
-        for first in range(0, 464, 16):  # until the disk is all but full
+        for first in range(0, 464, 16):  # Fill the disk almost completely.
             put(store, names(16, first))
             assert len(held(store, [*names(16, first), *hot])) == 32
     with opened() as store:
@@ -253,7 +257,7 @@ def test_a_damaged_journal_brings_nothing_back(
 ) -> None:
     with opened() as store, store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other:
         put(store, names(5))
-        put(other, names(5))  # in the same region, which therefore stays
+        put(other, names(5))  # These blocks share the region, and so keep it in use.
     with opened() as store:
         assert store.clear() if letter == b"v" else store.remove(names(1))
     with lmdb.open(str(tmp_path / "ssd" / "journal")) as table, table.begin(write=True) as writing:
@@ -267,7 +271,7 @@ def test_a_damaged_journal_brings_nothing_back(
 
 
 def test_a_journal_that_grows_and_shrinks_never_seems_cut(tmp_path: Path) -> None:
-    """Lines come and go within one transaction."""
+    """Journal records are added and deleted within a single transaction."""
     chooser, values = random.Random(0), [None, bytes(1500), bytes(5000)]
     for _ in range(30):
         count = chooser.randrange(1, 30)
@@ -288,7 +292,8 @@ def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
         store.attach(kvstore.BlockSpec("other", block_bytes=None)) as other,
     ):
         limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
-        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))  # the log fits
+        # This file size limit fails journal writes, but leaves room for the node's log.
+        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (8192, limits[1]))
         remove = partial(store.remove, names(10))
         for call in (remove, remove, other.clear):
             with pytest.raises(DiskUnavailable, match="a restart may bring them back"):
@@ -296,7 +301,7 @@ def test_a_journal_that_cannot_be_written_is_told_and_turns_the_tier_off(
         until(lambda: "ssd off: the journal" in node.log())
         assert not store.usage().ssd_on
         assert _core.nodes_at(node.address, b"", 10**10)[0][0]["disk"] == "off"
-        put(store, names(200, 1000))  # memory goes on
+        put(store, names(200, 1000))  # The DRAM tier keeps working.
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
         until(lambda: store.usage().ssd_on and works(remove), 30)
         node.kill()
@@ -317,6 +322,7 @@ def test_nothing_is_called_removed_until_a_disk_is_back_wherever(tmp_path: Path,
         with pytest.raises(NodeUnavailable, match=f"{node.address}; blocks there were not"):
             remove()
         with start() as again, kvstore.connect(again.address, SPEC, timeout_s=10) as direct:
-            until(lambda: direct.usage().ssd_on and works(remove), 30)  # on another port
+            # The restarted node has the same disk but a different port.
+            until(lambda: direct.usage().ssd_on and works(remove), 30)
             assert not direct.exists(names(200)).any()
     master.kill()

@@ -1,4 +1,6 @@
-"""A start streams its journals: in pieces, on several threads, and without a second copy."""
+"""Tests that startup streams the SSD journals in chunks, on several threads, with no second
+copy.
+"""
 
 import pytest
 from footprint import CHAIN_BLOCKS, chain_of, fill, heap_bytes, peak_heap_bytes, tiny_spec
@@ -19,7 +21,8 @@ def test_a_restart_needs_little_more_heap_than_it_keeps(tmp_path):
         assert node.stop() == 0
         peak = peak_heap_bytes(node, node.start)
         assert peak - empty <= 1.2 * (heap_bytes(node) - empty)
-        assert peak - empty <= 1100 * chains * CHAIN_BLOCKS  # A freed copy may stay resident.
+        # Check an absolute bound too, because a freed copy may stay resident and hide the peak.
+        assert peak - empty <= 1100 * chains * CHAIN_BLOCKS
         with kvstore.connect(node.address, tiny_spec(), timeout_s=30) as store:
             assert store.usage().ssd_blocks == chains * CHAIN_BLOCKS
             assert store.prefetch(chain_of(store, 0)) == CHAIN_BLOCKS
@@ -28,7 +31,7 @@ def test_a_restart_needs_little_more_heap_than_it_keeps(tmp_path):
 
 @pytest.mark.parametrize("disks", [1, 2])
 def test_the_smallest_pieces_on_many_threads_restore_the_same(tmp_path, monkeypatch, disks):
-    """At 300 MiB four regions become one, so they must stay in one piece."""
+    """At 300 MiB every four regions merge into one, so they must be restored in the same chunk."""
     monkeypatch.setattr(journal, "_PIECE_BYTES", 1)
     monkeypatch.setattr(_core, "usable_cpus", lambda _: 5)
     folders, wanted = [tmp_path / str(disk) for disk in range(disks)], names(300)
