@@ -1,4 +1,4 @@
-"""Numbers, names and files no one means: typed errors, never a crash, never a wait without end."""
+"""Tests that absurd numbers, names and files raise typed errors, and never crash or hang."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import kvstore
 from kvstore.replay.workload import Workload, make_trace, read_trace, write_trace
 
 HUGE = 10**400
-LONG = 10**5000  # more digits than Python prints
+LONG = 10**5000  # This integer has more digits than Python will convert to a string.
 
 
 @pytest.mark.parametrize(

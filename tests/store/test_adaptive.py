@@ -1,4 +1,4 @@
-"""The policy adaptive: more hits than LRU, and what it must not evict."""
+"""Tests that the adaptive eviction policy beats LRU, and spares the blocks that it must retain."""
 
 import random
 import statistics
@@ -16,8 +16,8 @@ from kvstore.node.options import NodeOptions
 from kvstore.replay.workload import make_trace, read_trace
 from kvstore.sim.cache import make_cache, replay_cache
 
-BLOCKS = 512  # one frame
-FRESH = 10**9  # ids that no agent has
+BLOCKS = 512  # This many blocks fill one 2 MiB frame.
+FRESH = 10**9  # No agent uses block ids this large.
 
 
 def gain(trace, capacity):
@@ -32,7 +32,7 @@ def open_store(**options):
 
 
 def run_agents(store, turns=12):
-    """Twice as many blocks as the store has. Returns the hit ratio."""
+    """Replays agents that need twice the store's capacity, and returns the hit ratio."""
     trace = agents(16, 60, turns)
     hits = sum(serve(store, keys_of(request.hash_ids)) for request in trace)
     return hits / sum(len(request.hash_ids) for request in trace)
@@ -100,7 +100,8 @@ def test_one_plan_covers_both_tiers_and_spares_the_disk(tmp_path):
     for policy in ("lru", "adaptive"):
         ssd = {"ssd": tmp_path / policy, "ssd_capacity": "16MiB", "timeout_s": CALL_TIMEOUT_S}
         with kvstore.open(SPEC, dram="2MiB", policy=policy, **ssd) as store:
-            trace = agents(110, 60, 8)  # They need one and a half times both tiers.
+            # The agents need 1.5 times the capacity of DRAM and SSD together.
+            trace = agents(110, 60, 8)
             served = [serve(store, keys_of(request.hash_ids), step=64) for request in trace]
             hits[policy] = sum(served) / sum(len(request.hash_ids) for request in trace)
             written[policy] = store.usage().ssd_written_bytes
@@ -140,8 +141,7 @@ def test_a_long_prompt_that_is_put_in_steps_does_not_flush_the_store():
             serve(store, prompt(0, BLOCKS))
             return len(before & {block.key for block in store.list()})
 
-    # A turn takes milliseconds. If this process stalls for several turns, the policy concludes
-    # that the agents have ended, and rightly evicts their blocks.
+    # Use the median, as a brief stall makes the policy treat the agents as done and evict them.
     assert statistics.median(blocks_left() for _ in range(7)) > BLOCKS // 2
 
 
@@ -165,7 +165,7 @@ def test_a_handover_stays_until_it_is_read(transport, tmp_path):
         serve(prefill, prompt(0))
         run_agents(decode, 2)
         assert [serve(decode, prompt(number)) for number in (0, 1)] == [40, 40]
-        for number in range(2, 30):  # It has been read, so it goes in the end.
+        for number in range(2, 30):  # Once it has been read, a handed-over prompt can be evicted.
             serve(prefill, prompt(number))
         assert not decode.exists(prompt(0))[-1]
 
@@ -321,7 +321,7 @@ def test_a_put_gives_its_grace_to_a_head_on_the_ssd(tmp_path):
             serve(store, prompt(number, 100), step=100)
         assert store.settle()
 
-        def is_extended(keys):  # The tier may evict the head just before the put.
+        def is_extended(keys):  # The SSD tier may evict the prefix just before the put.
             return (
                 store.exists(keys[:100]).all()
                 and store.put(keys, blocks_of(keys[100:]), skip_blocks=100).ok

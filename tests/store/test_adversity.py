@@ -1,4 +1,4 @@
-"""What nobody does on purpose: interrupts, finalizers, exits and limits in the middle of a call."""
+"""Tests interrupts, finalizers, process exits and resource limits in the middle of a call."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FOUR_HEADS = BlockSpec("m", layers=2, kv_heads=4, head_dim=8, dtype="float32", b
 def run(
     program: str, *, limits: Callable[[], None] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """A fresh interpreter's outcome."""
+    """Runs `program` in a new interpreter, and returns the completed process."""
     return subprocess.run(
         [sys.executable, "-c", textwrap.dedent(program)],
         capture_output=True,
@@ -65,7 +65,7 @@ def test_a_refused_match_leaves_nothing_under_way() -> None:
         with pytest.raises(kvstore.InvalidArgument, match="65537"):
             store.exists_async(np.zeros((65537, 32), np.uint8))
         began = time.monotonic()
-    assert_within(time.monotonic() - began, 5)  # closed
+    assert_within(time.monotonic() - began, 5)  # The store has closed without waiting.
 
 
 def test_a_finalizer_may_use_the_store_while_memory_comes_back() -> None:
@@ -100,7 +100,8 @@ def test_an_await_given_up_holds_nothing_for_ever() -> None:
             return [await give_up() for _ in range(50)]
 
         def is_free(target: bytearray) -> bool:
-            store.match_async(["a"]).wait()  # any call in the background looks after them
+            # Any async call releases the memory of abandoned transfers.
+            store.match_async(["a"]).wait()
             try:
                 target.append(1)
             except BufferError:
@@ -248,7 +249,7 @@ def test_an_interrupt_ends_a_call_that_waits_for_room(call: str) -> None:
         with store.match_prefix(["a"]), pytest.raises(KeyboardInterrupt):
             waits()
         assert_within(time.monotonic() - began, 3)
-        for transfer in transfers:  # it goes on, until it has room or its time is over
+        for transfer in transfers:  # An async put continues until it finds room or times out.
             transfer.wait(20)
 
 

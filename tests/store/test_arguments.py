@@ -1,4 +1,4 @@
-"""What callers pass by mistake or in another form: read as meant, or refused with what to do."""
+"""Tests that unusual or mistaken arguments are either understood or rejected with advice."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ import kvstore
 from kvstore import BlockKey, BlockSpec, InvalidArgument, Keys, SpecMismatch, Status
 
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 4, "head_dim": 32}
-TOKENS = list(range(48))  # three blocks of 16
+TOKENS = list(range(48))  # These tokens make three 16-token blocks.
 SPEC = BlockSpec("m", dtype="float16", **GEOMETRY)
 SHAPE = (2, 2, 4, 16, 32)
 SIZE = SPEC.block_bytes or 0
@@ -90,7 +90,7 @@ def test_one_name_is_shown_whole_or_not_at_all(name: Any) -> None:
     assert str(raised.value).endswith((f", [{name!r}]", ", [name]"))
 
 
-# ---- rows of keys --------------------------------------------------------------------------------
+# ---- arrays of keys ------------------------------------------------------------------------------
 
 
 def test_keys_are_indexed_as_arrays_are() -> None:
@@ -116,7 +116,8 @@ def test_keys_of_another_spec_are_refused() -> None:
         for foreign in [*forms, keys.with_rank(1, 2)]:
             with pytest.raises(SpecMismatch, match=r"another spec.*store.keys\(ids\)"):
                 store.match_prefix(foreign)
-        assert not store.exists(keys.array).any()  # an array is of no spec
+        # A plain key array carries no spec, so it misses instead of raising.
+        assert not store.exists(keys.array).any()
         assert not stranger.exists(keys).any()
 
 
@@ -185,7 +186,7 @@ def test_a_named_layout_has_any_shape() -> None:
         assert store.put(store.keys(TOKENS), given).ok
 
 
-# ---- what to do instead --------------------------------------------------------------------------
+# ---- errors that suggest a fix -------------------------------------------------------------------
 
 
 def test_token_ids_given_as_keys_are_told_from_keys() -> None:
@@ -235,9 +236,9 @@ def test_a_match_is_told_from_a_hit() -> None:
             with pytest.raises(AttributeError, match=rf"with match as hit: hit\.{call}\(\.\.\.\)"):
                 getattr(match, call)
         with pytest.raises(AttributeError, match=r"hit\.lengths`"):
-            match.lengths  # noqa: B018 - reading it is what raises
+            match.lengths  # noqa: B018 - the attribute access raises
         with pytest.raises(AttributeError, match="no attribute 'surprise'"):
-            match.surprise  # noqa: B018 - reading it is what raises
+            match.surprise  # noqa: B018 - the attribute access raises
 
 
 def test_a_match_is_entered_by_a_plain_with() -> None:
@@ -287,7 +288,8 @@ def import_without_extension(folder: Path, extension: bytes | None) -> str:
     )
     if extension is not None:
         (folder / f"kvstore/_core{sysconfig.get_config_var('EXT_SUFFIX')}").write_bytes(extension)
-    command = [sys.executable, "-S", "-c", "import kvstore"]  # not the installed one's extension
+    # The -S flag hides the installed package and its extension.
+    command = [sys.executable, "-S", "-c", "import kvstore"]
     environment = {**os.environ, "PYTHONPATH": ""}
     done = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, timeout=60

@@ -1,4 +1,4 @@
-"""One array, tensor or buffer: whichever way it shows its memory, its dtype and contents count."""
+"""Tests that dtype and contents are read correctly from every kind of array, tensor and buffer."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ from kvstore.errors import InvalidArgument, SpecMismatch
 DTYPES = ["float16", "float32", "float64", "int8", "int16", "uint16", "int64", "bool", "complex64"]
 
 
-# E5, E7
+# This test covers E5 and E7 in tests/field-reports.md.
 @pytest.mark.parametrize("name", DTYPES)
 def test_an_array_must_have_the_dtype_of_the_spec_or_be_bytes(name: str) -> None:
     a = np.ones((2, 8), name)
@@ -24,7 +24,7 @@ def test_an_array_must_have_the_dtype_of_the_spec_or_be_bytes(name: str) -> None
         with pytest.raises(SpecMismatch, match=f"block 1 is {name}, the spec says bfloat16"):
             Buffers([a[0].view("uint8"), form], 2, None, False, "bfloat16")
         assert Buffers(form, 2).num_blocks == 2
-    if name != "int8":  # as a buffer, signed chars are bytes
+    if name != "int8":  # The buffer protocol's signed chars count as raw bytes.
         with pytest.raises(SpecMismatch, match=f"is {name}, the spec says bfloat16"):
             Buffers(memoryview(a), 2, None, True, "bfloat16")
     assert Buffers(a.view("uint8"), 2, None, True, name).num_blocks == 2
@@ -64,7 +64,7 @@ def test_python_objects_are_not_bytes() -> None:
     assert Buffers(memoryview(named), 2).num_blocks == 2
 
 
-# ---- other descriptions ------------------------------------------------------------------------
+# ---- other array protocols ---------------------------------------------------------------------
 
 
 @given(strided_arrays())
@@ -218,7 +218,7 @@ def test_tensors_shown_by_dlpack() -> None:
         Buffers(OnlyDlpack(t), 8, 4, False, "float16")
 
 
-# ---- no memory, or not to be written ---------------------------------------------------------
+# ---- missing or read-only memory -------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

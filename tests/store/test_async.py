@@ -1,6 +1,7 @@
-"""Transfers: they always end, own their memory until then, and can be awaited, drained or dropped.
+"""Tests async transfers, which always finish, and own their memory until they do.
 
-`stalled` keeps every worker waiting for room, so that what is submitted then is open for sure.
+A transfer can be awaited, drained or dropped. `stalled` blocks every worker thread, so that a
+transfer submitted meanwhile is certain to stay pending.
 """
 
 import asyncio
@@ -38,9 +39,9 @@ from kvstore import Status
 
 @contextmanager
 def stalled(store: kvstore.Store) -> Iterator[list[str]]:
-    """Blocks 0, 1, ... under lease fill the pool, and put_async calls wait for room until the end.
+    """Fills the pool with leased blocks, and blocks every worker thread on a put that needs room.
 
-    Afterwards the waiting puts evict all that is not pinned.
+    On exit, those puts proceed and evict everything that is not pinned.
     """
     held = fill(store)
     with store.match_prefix(held) as hit:
@@ -63,7 +64,7 @@ def until(condition: Callable[[], bool], timeout_s: float = 10) -> None:
 
 @contextmanager
 def open_get(folder: Path, target: np.ndarray) -> Iterator[kvstore.Store]:
-    """A store of blocks b0 and b1, with a get of b0 into `target` that stays open until the end."""
+    """Yields a store with blocks b0 and b1, while a get of b0 into `target` is pending."""
     with (
         NodeProcess(folder) as node,
         Relay(node.address) as relay,
@@ -92,7 +93,8 @@ def test_get_into_a_buffer_of_an_open_transfer_is_refused(tmp_path: Path) -> Non
             store.get(["b1"], overlapping)
         with pytest.raises(kvstore.BufferBusy):
             store.get_async(["b1"], overlapping)
-        store.get_async(["b1"], [arena[MIB : 2 * MIB]])  # The memory right beside it is free.
+        # Memory adjacent to a busy buffer may be used.
+        store.get_async(["b1"], [arena[MIB : 2 * MIB]])
 
 
 def test_put_from_a_buffer_being_filled_is_refused(tmp_path: Path) -> None:
@@ -109,7 +111,8 @@ def test_get_into_the_source_of_an_open_put_is_refused() -> None:
     with opened() as store:
         with stalled(store) as held:
             transfer = store.put_async(["new"], [source], timeout=30)
-            again = store.put_async(["newer"], [source], timeout=30)  # two readers are fine
+            # Two puts may read the same source at once.
+            again = store.put_async(["newer"], [source], timeout=30)
             with pytest.raises(kvstore.BufferBusy):
                 store.get(held[:1], [source])
         assert transfer.wait(10).ok
@@ -134,7 +137,7 @@ def test_buffer_is_owned_until_done() -> None:
             while not transfer.done():
                 source[::4096] += 1
             assert transfer.wait().ok
-            for reading in got:  # whatever was stored, it proves itself
+            for reading in got:  # Whatever bytes were stored must match their checksum.
                 assert store.get(key, [reading]).ok
             assert np.array_equal(got[0], got[1])
 
@@ -166,7 +169,8 @@ def test_blocks_of_an_open_transfer_are_not_evicted() -> None:
 
         filling = pool.submit(fill_up)
         round_number = 0
-        while round_number < 40 or num_ok <= 10:  # the others may have driven all of them out
+        # Keep going until enough gets succeed, as concurrent puts may evict every block.
+        while round_number < 40 or num_ok <= 10:
             round_number += 1
             chain = names(count, f"{round_number}.")
             assert store.put(chain, blocks(range(count), MIB, round_number)).ok
@@ -181,7 +185,7 @@ def test_blocks_of_an_open_transfer_are_not_evicted() -> None:
         assert store.usage().evictions > 100
 
 
-# ---- ending --------------------------------------------------------------------------------------
+# ---- completion and cancellation -----------------------------------------------------------------
 
 
 def test_cancelling_at_any_moment_leaves_no_lease_behind() -> None:
@@ -209,7 +213,7 @@ def test_cancelling_at_any_moment_leaves_no_lease_behind() -> None:
                 if status is Status.OK and i % 3 == number % 3:
                     assert is_block(got[i], i)
                 elif status is Status.CANCELLED:
-                    assert got[i].max() == got[i].min()  # zeroed, or never touched
+                    assert got[i].max() == got[i].min()  # The target is either zeroed or untouched.
                     assert got[i, 0] in (0, 0xAB)
         assert store.drain() == []
         usage = store.usage()
@@ -290,7 +294,7 @@ def test_wait_keeps_its_answer() -> None:
         assert late.wait() is late.wait(0)
         assert late.wait().ok
         small = store.get_async(["late"], [bytearray(10)])
-        for _ in range(2):  # the error too
+        for _ in range(2):  # A second wait() raises the same error.
             with pytest.raises(kvstore.InvalidArgument, match=r"10 bytes.*1048576"):
                 small.wait(10)
         with ThreadPoolExecutor(8) as pool:
@@ -310,7 +314,8 @@ def test_python_runs_while_native_calls_wait() -> None:
 
     with opened(dram=4 * MIB) as store, ThreadPoolExecutor(4) as pool:
         free = waiting = 0.0
-        for number in range(8):  # in turns: the machine may be busy with other things
+        # Alternate the two measurements, so that background load affects both.
+        for number in range(8):
             free += rate(0.1)
             with store.match_prefix(fill(store, 2 * MIB, f"{number}.")):
                 transfer = store.put_async(["x"], [bytes(MIB)], timeout=30)

@@ -1,6 +1,6 @@
-"""Calls that are wrong: each gets a typed error that says why, or a defined answer. Nothing leaks.
+"""Tests that each invalid call gets a clear typed error or a defined result, and leaks nothing.
 
-`opened` checks after each test that nothing is held and the accounts agree.
+After each test, `opened` checks that nothing is still held and that the accounting is consistent.
 """
 
 import math
@@ -18,7 +18,7 @@ import kvstore
 from kvstore import BlockSpec, InvalidArgument, SpecMismatch, Status
 
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 2, "head_dim": 32}
-TOKENS = list(range(48))  # three blocks of 16
+TOKENS = list(range(48))  # These tokens make three 16-token blocks.
 
 
 # ---- options -------------------------------------------------------------------------------------
@@ -63,12 +63,12 @@ def test_extreme_but_possible_options_work() -> None:
         {"view_fraction": 0},
         {"view_fraction": 1},
         {"copy_threads": 16},
-        {"dram": "1MiB"},  # one frame
+        {"dram": "1MiB"},  # The pool is rounded up to one 2 MiB frame.
         {"dram": "4 MiB"},
     ]
     for options in extremes:
         with opened(**options) as store:
-            got = np.zeros((2, MIB), np.uint8)  # enough for several copying threads
+            got = np.zeros((2, MIB), np.uint8)  # This size is enough to use several copy threads.
             assert store.put(names(2), blocks(range(2), MIB)).ok
             assert store.get(names(2), got).ok
             assert all(is_block(got[i], i) for i in range(2))
@@ -140,7 +140,8 @@ def test_empty_block_is_refused_with_a_reason() -> None:
             for call in (store.put, store.put_async):
                 with pytest.raises(InvalidArgument, match="0 bytes: an empty block has no KV"):
                     call(["k"], [nothing])
-            if not isinstance(nothing, bytes):  # those are no target at all
+            # A bytes object is read-only, so it is never a valid target.
+            if not isinstance(nothing, bytes):
                 with pytest.raises(InvalidArgument, match="0 bytes"):
                     store.get(["k"], [nothing])
         with pytest.raises(InvalidArgument, match="0 bytes"):
@@ -168,7 +169,8 @@ def test_get_into_a_buffer_of_another_size_is_refused() -> None:
                 with pytest.raises(InvalidArgument, match=rf"{small} bytes.*{size}"):
                     call(["k"], [out])
             assert out.count(0xAB) == small
-        room = bytearray(b"\xab" * (size + 1))  # any size: more room than needed is no error
+        # With variable-size blocks, an oversized target is allowed.
+        room = bytearray(b"\xab" * (size + 1))
         result = store.get(["k"], [room])
         assert result.ok
         assert result.nbytes.tolist() == [size]
@@ -183,7 +185,8 @@ def test_get_into_another_dtype_is_a_spec_mismatch() -> None:
         assert size is not None
         with opened(spec) as store:
             keys = store.keys(TOKENS)
-            assert store.put(keys, blocks(range(3), size)).ok  # bytes mean what the spec says
+            # Raw bytes are accepted for any dtype.
+            assert store.put(keys, blocks(range(3), size)).ok
             wrong = np.full((3, size), 0xAB, np.uint8).view(other)
             for call in (store.put, store.get, store.put_async, store.get_async):
                 with pytest.raises(SpecMismatch, match=rf"{other}.*{dtype}"):
@@ -249,7 +252,8 @@ def test_overlapping_targets_are_refused() -> None:
         with pytest.raises(InvalidArgument, match="read-only"):
             store.get(["b0"], [bytes(100)])
         assert (arena == 0xAB).all()
-        assert store.put(["twice", "the same"], [arena[:100]] * 2).ok  # sources may
+        # Unlike targets, sources may overlap.
+        assert store.put(["twice", "the same"], [arena[:100]] * 2).ok
 
 
 # ---- keys ----------------------------------------------------------------------------------------
@@ -375,7 +379,7 @@ def test_other_arguments_of_a_wrong_kind_are_refused() -> None:
                 *(lambda f=f: hit.read(out, first=f) for f in (-1, 2, 1.0, True)),
                 lambda: hit.read_part(1, out),
                 lambda: hit.read_layer(0, out),
-                lambda: store.writing(["x"]),  # of what size?
+                lambda: store.writing(["x"]),  # The block size is missing.
                 lambda: store.writing(["x"], block_bytes=1.5),
                 lambda: store.keys([1.5]),
                 lambda: store.keys([-1] * 16),

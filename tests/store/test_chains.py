@@ -1,4 +1,4 @@
-"""Chains, namespaces and ranks: what a key reaches, and what it never reaches."""
+"""Tests which blocks a key can and cannot reach, across chains, namespaces and ranks."""
 
 import threading
 from contextlib import ExitStack
@@ -12,7 +12,7 @@ import kvstore
 from kvstore import BlockSpec, Status
 
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 2, "head_dim": 32}
-TOKENS = list(range(100, 260))  # ten blocks of 16
+TOKENS = list(range(100, 260))  # These tokens make ten 16-token blocks.
 
 
 def numbered(count: int, spec: BlockSpec, first: int = 0) -> Bytes:
@@ -53,7 +53,7 @@ def test_skipped_blocks_move_no_bytes() -> None:
         assert (len(result), result.stored, result.parent_held) == (6, 6, False)
         assert store.exists(keys).tolist() == [False] * 4 + [True] * 6
         assert store.usage().bytes == 6 * 700
-        assert store.match_prefix(keys).blocks == 0  # the head is not held
+        assert store.match_prefix(keys).blocks == 0  # The first four blocks are not stored.
         assert store.match_prefix(keys, skip_blocks=4).blocks == 6
         got = np.zeros((6, 700), np.uint8)
         with store.match_prefix(keys, skip_blocks=4) as hit:
@@ -85,7 +85,8 @@ def test_other_dtype_same_tokens_is_a_miss(put_under: BlockSpec, asked_under: Bl
         keys, foreign = store.keys(TOKENS), other.keys(TOKENS)
         assert store.put(keys, numbered(10, put_under).view(np.uint8)).ok
         assert store.match_prefix(keys).blocks == 10
-        for asked in (foreign, keys.array):  # nor by the bytes of the other namespace's keys
+        # Even the raw bytes of the other namespace's keys must miss.
+        for asked in (foreign, keys.array):
             assert other.match_prefix(asked).blocks == 0
             assert not other.exists(asked).any()
             out = np.zeros_like(numbered(10, asked_under))
@@ -106,7 +107,7 @@ def test_salted_keys_match_only_their_salt() -> None:
         held = store.keys(TOKENS, salt=b"A")
         assert store.put(held, numbered(10, tenant_a)).ok
         asked = [store.keys(TOKENS, salt=b"B"), store.keys(TOKENS), other.keys(TOKENS, salt=b"A")]
-        for keys in [each.array for each in asked]:  # whoever asks for them
+        for keys in [each.array for each in asked]:  # These keys must miss in both stores.
             assert store.match_prefix(keys).blocks == other.match_prefix(keys).blocks == 0
             assert not store.exists(keys).any()
             assert store.get(keys, np.zeros((10, 64), np.uint8)).count(Status.MISS) == 10
@@ -195,8 +196,9 @@ def test_keys_made_before_a_clear_are_stale_for_every_put() -> None:
         with pytest.raises(kvstore.StaleKeys), store.writing(old, block_bytes=100) as writing:
             writing.part(0, given)
         assert not store.exists(old).any()
-        assert store.put(np.asarray(old), given).ok  # plain arrays carry no version
-        assert store.match_prefix(old).blocks == 10  # and asking is never stale
+        # A plain key array carries no namespace version, so it cannot be stale.
+        assert store.put(np.asarray(old), given).ok
+        assert store.match_prefix(old).blocks == 10  # Lookups accept stale keys.
 
 
 def test_a_clear_between_writing_and_its_end_leaves_nothing() -> None:
@@ -269,10 +271,10 @@ def test_pins_are_counted_and_end_with_the_block() -> None:
         assert [store.unpin(["b0"]) for _ in range(5)] == [1, 1, 1, 0, 0]
         assert store.usage().pinned_blocks == 2
         assert store.unpin(["absent"]) == 0
-        assert store.remove(["b1"]) == 1  # pinned or not
+        assert store.remove(["b1"]) == 1  # A pin does not prevent removal.
         assert store.usage().pinned_blocks == 1
         assert store.put(["b1"], [block(1, 100)]).ok
-        assert store.unpin(["b1"]) == 0  # another block, never pinned
+        assert store.unpin(["b1"]) == 0  # The new block does not inherit the old one's pin.
         store.clear()
         assert store.usage().pinned_blocks == 0
         assert store.unpin(["b2"]) == 0
@@ -322,5 +324,6 @@ def test_attach_shares_memory_and_closes_alone() -> None:
             other.exists(["k"])
         with store.attach(BlockSpec("other", block_bytes=None)) as again:
             got = np.zeros(1000, np.uint8)
-            assert again.get(["k"], [got]).ok  # blocks belong to the namespace, not the handle
+            # Blocks belong to the namespace, not to the handle that put them.
+            assert again.get(["k"], [got]).ok
             assert is_block(got, 1)

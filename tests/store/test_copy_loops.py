@@ -1,4 +1,6 @@
-"""All copy loops give the same bytes on any CPU; a variable forces one, and `doctor` names it."""
+"""Tests that all copy loops give the same bytes, can be forced, and are shown by `kvstore
+doctor`.
+"""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
-"""Room: what goes and what stays, when a put waits and when it is refused; memory is exact.
+"""Tests eviction order, when a put waits or is refused, and exact memory accounting.
 
-`fill` leaves room for nothing; blocks of 1 MiB in a pool of 8 MiB need no background reserve.
+`fill` leaves no free space. An 8 MiB pool of 1 MiB blocks keeps no free-space reserve.
 """
 
 import re
@@ -23,7 +23,7 @@ def put_one(store: kvstore.Store, name: str, size: int = MIB, timeout: float = 1
     return store.put([name], [bytes(size)], timeout=timeout)[0]
 
 
-# ---- who goes first ------------------------------------------------------------------------------
+# ---- eviction order ------------------------------------------------------------------------------
 
 
 def test_the_least_recently_used_goes_and_asking_is_no_use() -> None:
@@ -35,7 +35,8 @@ def test_the_least_recently_used_goes_and_asking_is_no_use() -> None:
         with store.match_prefix(["b2"]):
             pass
         assert store.put(["b3"], [bytes(MIB)])[0] is Status.EXISTS
-        assert store.exists(["b4"]).all()  # neither of these is a use
+        # Neither `exists` nor a match outside a `with` block updates the last-access time.
+        assert store.exists(["b4"]).all()
         assert store.match_prefix(["b5"]).blocks == 1
         for number in range(4):
             assert put_one(store, f"new {number}") is Status.OK
@@ -51,7 +52,7 @@ def test_prefix_outlives_its_suffix() -> None:
         keys = store.keys(range(160))
         half = MIB // 2
         assert store.put(keys, blocks(range(10), half)).ok
-        for _ in range(50):  # as an engine does that has the first five itself
+        for _ in range(50):  # Imitate an engine that has the first five blocks in its own cache.
             with store.match_prefix(keys, skip_blocks=5) as hit:
                 assert hit.blocks == 5
         lengths = set()
@@ -60,7 +61,7 @@ def test_prefix_outlives_its_suffix() -> None:
             held = store.exists(keys).tolist()
             assert held == sorted(held, reverse=True), "a block is gone and a later one is held"
             lengths.add(sum(held))
-        assert 0 in lengths  # it went little by little, the last one first
+        assert 0 in lengths  # The chain was evicted gradually, from its last block to its first.
         assert len(lengths) > 4
 
 
@@ -169,7 +170,7 @@ def test_put_into_a_held_pool_ends_at_its_deadline(how: str) -> None:
         began = time.monotonic()
         assert put_one(store, "x", timeout=0.3 if how == "leases" else 30) is Status.OUT_OF_SPACE
         took = time.monotonic() - began
-        # Leases end by themselves, so they are waited for; views and pins need not ever.
+        # A put waits for leases, which expire, but not for views or pins, which may not.
         assert took >= 0.3 or how != "leases"
         assert_within(took, 2)
         assert store.unpin(held[:1]) == (how == "pins")
@@ -261,7 +262,7 @@ def test_read_under_a_lapsed_lease_is_exact_or_refused() -> None:
                 filling = pool.submit(fill_three_times, round_number)
                 if round_number % 2:
                     filling.result()
-                elif round_number % 4:  # while the leases lapse
+                elif round_number % 4:  # In these rounds the read races with the leases' expiry.
                     time.sleep(random.random() * 0.006)
                 try:
                     result = hit.read(list(got))
@@ -288,7 +289,7 @@ def test_dropped_matches_hold_nothing() -> None:
                 with match as hit:
                     assert hit.blocks == 8
             elif number % 4:
-                match.__enter__()  # and never left: dropped with its hit
+                match.__enter__()  # The match is dropped without calling __exit__.
             del match
         assert store.usage().leased_blocks == 0
         fill(store)
@@ -317,7 +318,7 @@ def test_exists_never_promises_an_empty_block() -> None:
     with opened() as store, ThreadPoolExecutor(1) as pool:
 
         def write() -> None:
-            for number in range(240):  # three times the pool
+            for number in range(240):  # Put three times the pool's capacity.
                 assert store.put([f"b{number}"], [block(number, size)], timeout=10).ok
 
         writing, found, checks = pool.submit(write), 0, 0
@@ -341,7 +342,7 @@ def test_resident_memory_stays_at_the_pool_under_load() -> None:
     before = resident()
     with opened(dram=32 * MIB) as store, ThreadPoolExecutor(16) as pool:
         start, until = resident(), time.monotonic() + 2.5
-        headers = 4 * MIB  # of the slots, and what other tests' pools still hold
+        headers = 4 * MIB  # Allow for slot headers, and for leftovers from other tests' pools.
 
         def write(writer: int) -> int:
             number, given = 0, np.zeros(3 * MIB // (writer + 1), np.uint8)

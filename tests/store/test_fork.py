@@ -1,6 +1,6 @@
-"""Forks, kills and exits: a child owns nothing of its parent's store; nothing outlives the dead.
+"""Tests that a forked child cannot use its parent's store, and that dead processes leak nothing.
 
-A child reports by its exit code and never returns into pytest.
+A child reports through its exit code, and never returns into pytest.
 """
 
 import multiprocessing
@@ -104,7 +104,7 @@ def test_store_used_in_a_forked_child_is_refused() -> None:
             assert not room.any()
 
         assert in_a_forked_child(use_everything, 10) == 0
-        assert reads_back(store)  # and the child's close() closed nothing
+        assert reads_back(store)  # The child's close() did not affect the parent.
         assert hit.read(room).ok
         assert hit.close()
         assert ticket_hit.close()
@@ -192,7 +192,7 @@ def test_subprocesses_between_gets_disturb_nothing() -> None:
 
 
 def test_killed_process_leaves_no_shared_memory() -> None:
-    """The kernel frees memory that has no name, unless another process holds it."""
+    """The kernel frees an anonymous memfd unless another process still holds it."""
     code = """
 import kvstore, time
 from builders import ANY, MIB
@@ -231,7 +231,7 @@ def test_descriptors_do_not_reach_children(how: str) -> None:
                 ["ls", "-l", "/proc/self/fd"], capture_output=True, text=True, check=True
             )
             assert "kvstore" not in listing.stdout
-        else:  # a fork keeps descriptors, but none of the pool's memory is mapped in it
+        else:  # A forked child inherits descriptors, but not the pool's mappings.
 
             def check() -> None:
                 maps = Path("/proc/self/maps").read_text()

@@ -1,4 +1,4 @@
-"""KV groups in the library: what a hit needs, who can read whose blocks, and what grows old."""
+"""Tests KV groups: which blocks a hit needs, sharing across TP sizes, and eviction order."""
 
 import hashlib
 import pickle
@@ -15,7 +15,7 @@ from nodes import NodeProcess
 import kvstore
 from kvstore import GroupSpec, KVGroup, Span
 
-B = 16  # tokens in a block
+B = 16  # B is the number of tokens per block.
 PAGES = 64
 HEADS = {"layers": 2, "kv_heads": 4, "head_dim": 32, "dtype": "float32"}
 FULL = KVGroup("full", **HEADS)
@@ -25,7 +25,7 @@ STATE = KVGroup("state", block_bytes=4096)
 
 
 def truth(spec, group, blocks):
-    """The KV of these blocks at the spec's rank: each number names group, block and place."""
+    """Returns a rank's expected KV, in which each value encodes its group, block and position."""
     about = spec.groups[group]
     if about.block_bytes:
         shape, heads = (about.block_bytes // 4,), None
@@ -41,7 +41,7 @@ def truth(spec, group, blocks):
 
 
 class Worker:
-    """One rank's pages. As in vLLM, all groups lie in the same memory."""
+    """One rank's pages. As in vLLM, all KV groups share the same memory."""
 
     def __init__(self, store, groups=None):
         self.store, self.spec = store, store.spec
@@ -57,7 +57,7 @@ class Worker:
         )
 
     def save(self, keys, blocks):
-        """`blocks`: a range for each group. Returns how many this worker stored."""
+        """Saves a range of `blocks` for each group. Returns how many blocks this worker stored."""
         spans, free = [], 0
         for group, numbers in blocks.items():
             spans.append(Span(group, numbers.start, range(free, free + len(numbers))))
@@ -71,7 +71,9 @@ class Worker:
         return count
 
     def load(self, keys, match, tokens, computed=0):
-        """Loads into pages in falling order, and checks every byte; returns the spans."""
+        """Loads a match into pages in descending order, verifies every byte, and returns
+        the spans.
+        """
         free = iter(range(PAGES - 1, -1, -1))
         tables = [[next(free) for _ in range(tokens // g.block_tokens)] for g in self.spec.groups]
         spans = pickle.loads(pickle.dumps(match.spans(tokens, tables, computed=computed)))
@@ -113,11 +115,12 @@ def test_a_hit_loads_of_each_kind_what_it_needs_and_no_more():
         ]
         spans = worker.load(keys, match, 7 * B, computed=6 * B)
         assert {(span.first, span.end) for span in spans} == {(6, 7)}
-        assert store.match_prefix(keys).blocks == 8  # the first full group has the chain's keys
+        # The first full-attention group uses the plain chain keys.
+        assert store.match_prefix(keys).blocks == 8
 
 
 def needed(group, tokens, lookahead):
-    """The rule once more, token by token."""
+    """Returns the blocks that a hit needs from a group, using a naive token-by-token reference."""
     if group.kind == "state":
         return {tokens // group.block_tokens - 1}
     seen = range(tokens + lookahead)
@@ -148,7 +151,8 @@ def test_the_match_is_the_longest_length_that_every_group_can_serve(groups, leng
                 worker.save(keys, {number: range(block, block + 1)})
         match = store.match_groups(keys)
     for number in [i for i, group in enumerate(groups) if group.whole_prefix][:1]:
-        held[number] = set(range(min(set(range(22)) - held[number])))  # matched as a prefix
+        # This group is matched as a prefix, so blocks after a gap do not count.
+        held[number] = set(range(min(set(range(22)) - held[number])))
     unit = int(np.lcm.reduce([group.block_tokens for group in groups]))
     computed, limit = unit * data.draw(st.integers(0, 3)), data.draw(st.integers(0, 45))
     lookahead = data.draw(st.integers(0, 1))
@@ -225,7 +229,8 @@ def test_a_reader_of_another_size_gets_exactly_its_heads(node, transport, heads,
             store = stack.enter_context(kvstore.connect(node.address, spec, **options))
         keys, reading = store.keys(range(3 * B)), ranks_of(stack, store, readers)
         for writer in reversed(ranks_of(stack, store, writers)):
-            assert reading[0].store.match_groups(keys).longest() == 0  # a head is still missing
+            # At least one KV head has not been saved yet.
+            assert reading[0].store.match_groups(keys).longest() == 0
             writer.save(keys, dict.fromkeys(range(3), range(3)))
         match = reading[0].store.match_groups(keys)
         assert match.longest() == 3 * B
@@ -234,7 +239,10 @@ def test_a_reader_of_another_size_gets_exactly_its_heads(node, transport, heads,
 
 
 def replicated(name, *more, shards=0):
-    """Two heads, as Qwen3-Next has, in both forms. With `shards=8` it is stored as by 0.4.0."""
+    """Returns a spec with two KV heads (as in Qwen3-Next), in a plain group and a packed group.
+
+    With `shards=8`, every rank stores a shard, as in version 0.4.0.
+    """
     heads = KVGroup("full", **HEADS | {"kv_heads": 2}, shards=shards)
     packed = KVGroup("window", window_tokens=2 * B, block_bytes=4096, shards=shards or 2)
     return GroupSpec(name, groups=[heads, packed, *more])
@@ -267,7 +275,8 @@ def test_a_reader_joins_the_shards_that_every_rank_stored_up_to_0_4_0(node, tran
         ]
         keys, readers = stores[0].keys(range(3 * B)), ranks_of(stack, stores[1], 8)
         for writer, reader in zip(ranks_of(stack, stores[0], 8), readers, strict=True):
-            writer.spec = reader.spec  # Its copies have the bytes of their originals.
+            # Use the reader's spec, so that ranks that share a head write equal bytes.
+            writer.spec = reader.spec
             writer.save(keys, dict.fromkeys(range(3), range(2)))
             reader.save(keys, dict.fromkeys(range(3), range(2, 3)))
         for reader in readers:
@@ -356,13 +365,14 @@ def test_opaque_shards_are_not_offered_to_another_size():
         assert store.match_groups(keys).longest() == 0
 
 
-# ---- growing old ---------------------------------------------------------------------------------
+# ---- eviction order ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("policy", ["lru", "adaptive"])
 def test_blocks_that_no_hit_needs_are_evicted_first(policy):
-    """An old chat is hit again, and others then push out as much as its window has passed."""
-    big = {"layers": 2, "kv_heads": 4, "head_dim": 256, "dtype": "float32"}  # 256 KiB a block
+    """After a chat is reused, new puts must evict the blocks behind its sliding window first."""
+    # This shape gives 256 KiB blocks.
+    big = {"layers": 2, "kv_heads": 4, "head_dim": 256, "dtype": "float32"}
     groups = [KVGroup("full", **big), KVGroup("window", window_tokens=2 * B, **big)]
     with opened(GroupSpec("m", groups=groups), dram=16 * MIB, policy=policy) as store:
         worker, chat = Worker(store), store.keys(range(20 * B))
@@ -377,7 +387,7 @@ def test_blocks_that_no_hit_needs_are_evicted_first(policy):
         assert (match.longest(limit=12 * B), match.longest()) == (0, 20 * B)
 
 
-# ---- in the background ---------------------------------------------------------------------------
+# ---- background transfers ------------------------------------------------------------------------
 
 
 def test_one_fence_covers_all_groups_and_a_frozen_node_is_a_miss(tmp_path):
@@ -432,7 +442,8 @@ def test_one_full_group_keeps_the_namespace_of_a_plain_spec():
     with opened(spec) as store, store.attach(plain) as other:
         Worker(store).save(store.keys(range(2 * B)), {0: range(2)})
         assert other.exists(other.keys(range(2 * B))).all()
-        assert other.match_groups(other.keys(range(2 * B))).longest() == 0  # rank 0 is missing
+        # Rank 0's shard is missing.
+        assert other.match_groups(other.keys(range(2 * B))).longest() == 0
 
 
 def test_the_keys_of_groups_are_as_the_block_format_says():

@@ -1,6 +1,6 @@
-"""Limits of CPUs and memory, huge pages and NUMA nodes, on made-up /proc and /sys files.
+"""Tests CPU and memory limits, huge pages and NUMA, using fake /proc and /sys files.
 
-tests/hosts checks on a real kernel where the pages come to lie.
+tests/hosts checks the actual page placement on a real kernel.
 """
 
 import functools
@@ -33,10 +33,11 @@ class MadeUpHost:
         for name, text in files.items():
             (self.root / name).parent.mkdir(parents=True, exist_ok=True)
             (self.root / "new").write_text(f"{text}\n")
-            (self.root / "new").replace(self.root / name)  # A pool may be reading it.
+            # Replace the file atomically, because a pool may be reading it.
+            (self.root / "new").replace(self.root / name)
 
     def limit(self, version, limit, used, cache=0, group="/pod/engine", at="/pod"):
-        """`at` is the cgroup that has the limit."""
+        """Fakes a memory limit on the cgroup `at`, for a process in the cgroup `group`."""
         names = ("max", "current") if version == 2 else ("limit_in_bytes", "usage_in_bytes")
         folder, total = (
             (f"sys/fs/cgroup{at}", "") if version == 2 else (f"sys/fs/cgroup/memory{at}", "total_")
@@ -97,7 +98,7 @@ def test_a_throttle_is_a_limit(host):
 def test_a_growing_pool_starts_without_room_warns_once_and_grows_later(host, caplog):
     host.limit(2, 600 * MIB, used=590 * MIB)
     with kvstore.open(SPEC, dram="16MiB", grow=True) as store:
-        assert fill(store, 6)  # It evicts, and does not wait for memory.
+        assert fill(store, 6)  # The pool evicts instead of waiting for memory.
         assert store.usage().capacity_bytes == 2 * MIB
         host.limit(2, 600 * MIB, used=100 * MIB)
         until(lambda: store.usage().capacity_bytes == 16 * MIB)
@@ -179,7 +180,8 @@ def test_only_the_sockets_of_the_cpuset_count(host):
     host.reserve_huge_pages(free=30)
     host.write({f"{NODES}/node{n}/{HUGE}/free_hugepages": 10 for n in (0, 1, 3)})
     host.write({f"{NODES}/has_memory": "0-1,3-4", f"{NODES}/has_cpu": "0-3"})
-    assert host.facts()["sockets"] == [0, 1, 3]  # 4 may be a GPU's memory.
+    # NUMA node 4 has no CPUs, so it may be a GPU's memory.
+    assert host.facts()["sockets"] == [0, 1, 3]
     assert "over the nodes 0,1,3" in host.findings()["NUMA"].found
     host.write({"proc/self/status": "Mems_allowed:\t0c\nMems_allowed_list:\t2-3"})
     assert (host.facts()["sockets"], host.facts()["huge_bytes"]) == ([3], 20 * MIB)
@@ -229,7 +231,8 @@ def test_doctor_counts_page_tables_and_the_drivers_share(host):
     assert (sizing.state, "needs 554 GiB, and 6 GiB are" in sizing.advice) == ("broken", True)
     assert "1.3 GiB of bookkeeping, and 1.4 GiB for each TiB of SSD" in sizing.found
     host.reserve_huge_pages(free=4 * 512)
-    assert "200 MiB of page tables" in host.findings()["sizing"].found  # of 100 GiB
+    # The estimate is for a 100 GiB pool.
+    assert "200 MiB of page tables" in host.findings()["sizing"].found
     assert host.findings(6 * GIB - 32 * MIB, ranks=0)["sizing"].state == "broken"
     assert "8 KiB of page tables" in host.findings(2 * GIB)["sizing"].found
 

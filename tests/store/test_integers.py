@@ -1,4 +1,6 @@
-"""Integers of NumPy and torch count as ints, and arithmetic on them does not overflow."""
+"""Tests that integers of NumPy and torch count as ints, and arithmetic on them does not
+overflow.
+"""
 
 import numpy as np
 import pytest

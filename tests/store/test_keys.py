@@ -1,7 +1,7 @@
-"""Keys: golden vectors against a reference of our own in plain Python, and what keeps keys apart.
+"""Tests block keys against golden vectors and a pure-Python reference, and that inputs never clash.
 
-The reference below shares no code with the package. `golden/keys.json` is frozen: a change that
-breaks it makes every block stored before unreachable.
+The reference shares no code with the package. `golden/keys.json` is frozen: a change that breaks it
+makes every previously stored block unreachable.
 """
 
 import hashlib
@@ -257,7 +257,8 @@ def test_chain_continues_from_a_parent() -> None:
 
 def test_long_chains_equal_the_reference() -> None:
     rng = np.random.default_rng(5)
-    tokens = rng.integers(0, 2**32, 40_000, dtype=np.uint32)  # long enough to drop the lock
+    # The prompt is long enough for hashing to release the GIL.
+    tokens = rng.integers(0, 2**32, 40_000, dtype=np.uint32)
     expected = reference_chain(reference_record("llama", **GEOMETRY), tokens.tolist())
     assert list(make_keys(spec_of(), tokens)) == expected
 
@@ -268,7 +269,8 @@ def test_salts_separate_and_absent_is_empty() -> None:
     assert chains[0] == make_keys(spec, range(64))
     assert len({key for chain in chains for key in chain}) == 5 * 4
     salted_spec = make_keys(spec_of(salt=b"a"), range(64))
-    assert not set(salted_spec) & set(chains[1])  # a spec's salt is another namespace
+    # A salt in the spec creates another namespace, unlike a per-call salt.
+    assert not set(salted_spec) & set(chains[1])
     for salt in ("a", None, 5, bytearray(b"a"), bytes(1025)):
         with pytest.raises(InvalidArgument, match="salt"):
             make_keys(spec, range(64), salt=salt)
@@ -286,7 +288,8 @@ def test_extra_keys_are_told_apart_by_their_borders() -> None:
     items = [None, b"", [b"", b""], b"ab", [b"a", b"b"], [b"ab", b""], [b"", b"ab"], b"\0" * 4]
     keys = [make_keys(spec, range(16), extra=[item])[0] for item in items]
     assert len(set(keys)) == len(items)
-    assert make_keys(spec, range(16), extra=[[]])[0] == keys[0]  # no extra keys, either way
+    # An empty list means the same as no extra keys.
+    assert make_keys(spec, range(16), extra=[[]])[0] == keys[0]
     assert make_keys(spec, range(16), extra=[[b"ab"]])[0] == keys[3]
 
 
@@ -307,7 +310,7 @@ def test_bad_extra_keys_are_refused(extra: Any, why: str) -> None:
 
 
 class Tensor:
-    """What a tensor on the CPU looks like to numpy."""
+    """A fake CPU tensor, which numpy converts through `__array__`."""
 
     def __init__(self, values: list[int]) -> None:
         self.values = values

@@ -1,4 +1,4 @@
-"""Pages saved and loaded layer by layer, in the background."""
+"""Tests pages saved and loaded layer by layer, in the background."""
 
 import signal
 import threading
@@ -17,7 +17,7 @@ PAGES, OTHERS = [7, 2, 9, 4, 0], [1, 3, 5, 6, 8]
 
 
 def memory(seed=0):
-    """Layer, page, K | V, head, token, element."""
+    """Returns random KV with the axes (layer, page, K | V, head, token, element)."""
     shape = (SPEC.layers, 10, *SPEC.block_shape[1:])
     return np.random.default_rng(seed).integers(1, 30000, shape, np.uint16).view(np.float16)
 
@@ -45,7 +45,7 @@ def there_and_back(store):
     cache = store.register_paged(list(kv))
     with cache.save_layers(keys, PAGES, tag="saved") as save:
         for layer in range(SPEC.layers):
-            kv[layer] = computed[layer]  # only now
+            kv[layer] = computed[layer]  # Each layer gets its KV only just before it is saved.
             save.layer(layer)
         until(lambda: store.usage().granted_blocks == len(PAGES))
         assert store.match_prefix(keys).blocks == 0
@@ -113,7 +113,7 @@ def test_pages_are_a_layer_wise_calls_also_between_two_layers(tag):
 
 
 def test_a_save_that_waits_for_room_holds_up_no_earlier_one():
-    """Two do not fit the pool together."""
+    """The pool has room for only one of the two saves at a time."""
     with kvstore.open(SPEC, dram="8MiB", timeout_s=30) as store:
         count = (5 << 20) // SPEC.block_bytes
         cache = store.register_paged(list(np.ones((4, count, *SPEC.block_shape[1:]), np.float16)))
@@ -176,7 +176,8 @@ def test_a_node_that_dies_between_two_layers_fails_the_calls(tmp_path):
             save.layer(1)
             save.layer(2)
             until(lambda: cache.drain().failed_saves == {1})
-            for layer in save.missing:  # the engine gives the rest all the same
+            # An engine still submits the remaining layers after a failure.
+            for layer in save.missing:
                 save.layer(layer)
         assert set(save.wait(30).codes) == {Status.UNAVAILABLE}
         assert cache.load_layers(keys, OTHERS, tag=2).wait_layer(0, 30) == 0
@@ -242,7 +243,7 @@ def test_ctrl_c_in_a_wait_is_raised_once_the_call_has_let_go_of_its_pages(tmp_pa
 
 @contextmanager
 def interrupted_in(function, then):
-    """Sends signals until one finds this thread below that function; that one is a Ctrl-C."""
+    """Simulates Ctrl-C inside `function`, by sending signals until one arrives during that call."""
     ended, thread = threading.Event(), threading.get_ident()
 
     def handle(_, frame):

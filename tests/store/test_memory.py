@@ -1,4 +1,4 @@
-"""A call's blocks: their forms, counts, sizes and overlap, and how long their memory is held."""
+"""Tests the buffers passed to a call: their types, counts, sizes, overlap and lifetime."""
 
 import array
 import ctypes
@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from kvstore._core import Buffers
 from kvstore.errors import BlockTooLarge, InvalidArgument, SpecMismatch
 
-# ---- forms -------------------------------------------------------------------------------------
+# ---- buffer types ------------------------------------------------------------------------------
 
 
 @given(strided_arrays())
@@ -95,7 +95,7 @@ def test_an_empty_batch_has_no_blocks() -> None:
         Buffers(np.zeros((3, 0), "uint8"), 0, 4096)
 
 
-# E11: a view is its logical contents or refused, as source and as target.
+# A view is used by its logical contents or is rejected (E11 in tests/field-reports.md).
 def test_views_are_never_their_raw_neighbours() -> None:
     a = counted(6, 8)
     back = memoryview(bytearray(range(8)))[::-1]
@@ -113,7 +113,7 @@ def test_writes_reach_a_strided_target() -> None:
     assert held.gather(2) == b"\0\0\x09"
 
 
-# ---- holding -----------------------------------------------------------------------------------
+# ---- buffer lifetime ---------------------------------------------------------------------------
 
 
 def test_memory_lives_until_release() -> None:

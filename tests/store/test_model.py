@@ -1,9 +1,9 @@
-"""Random calls against a dict: whatever is got is what was put, and nothing held is ever missing.
+"""Compares a store with a dict under random calls.
 
-Two namespaces share a pool of 8 MiB; blocks have 1 byte to 3 MB. Eviction may take what nobody
-holds, so the dict says which bytes a key has *if* it is held; what is pinned, leased or viewed must
-be. The store's own accounts are checked after every step. Nothing drawn depends on what the store
-answered, as that may differ from run to run.
+Two namespaces share an 8 MiB pool, with blocks of 1 byte to 3 MB. The dict gives a key's bytes if
+it is still stored. Any block may be evicted unless it is pinned, leased or viewed. The store's
+accounting is checked after every step. Random choices never depend on the store's answers, which
+can differ between runs.
 """
 
 import time
@@ -26,22 +26,22 @@ from kvstore import BlockSpec, Status
 WORDS = block(1, 8 * MIB)
 POOL = 8 * MIB
 VIEW_SHARE = 3 * MIB
-PUT_S = 0.02  # A put waits so long for room. On a busy machine its copy may time out too.
+PUT_S = 0.02  # A put waits this long for room, and on a busy machine its copy may time out too.
 
-Name = tuple[int, str]  # namespace, text
+Name = tuple[int, str]  # A block's name is its namespace number and its text key.
 
 SPACES = st.integers(0, 1)
 TEXTS = st.sampled_from([f"k{i}" for i in range(5)])
-CHAINS = st.lists(TEXTS, min_size=1, max_size=5)  # a key may come twice
+CHAINS = st.lists(TEXTS, min_size=1, max_size=5)  # A chain may repeat a key.
 EDGES = [1, 63, 64, 65, 4096, 65_536, MIB - 1, MIB, 2 * MIB - 1, 2 * MIB, 2 * MIB + 1, 3_000_000]
 SMALL = st.one_of(st.integers(1, 300), st.integers(1, 300_000))
 SIZES = st.one_of(SMALL, SMALL, st.sampled_from(EDGES))
-PICK = st.integers(0, 7)  # of a list, modulo its length
+PICK = st.integers(0, 7)  # PICK indexes a list, modulo its length.
 
 
 @dataclass(frozen=True)
 class Content:
-    """A slice of words at a place of its own: every put gets another one."""
+    """A block's payload, which is a different slice of `WORDS` for every put."""
 
     size: int
     place: int
@@ -53,7 +53,7 @@ class Content:
 
 @dataclass(eq=False)
 class Held:
-    """An open hit and what it shows."""
+    """An open hit, with its expected contents and its views."""
 
     hit: kvstore.Hit
     names: list[Name]
@@ -70,10 +70,12 @@ class StoreMachine(RuleBasedStateMachine):
         )
         self.stores = [first, first.attach(BlockSpec("other", block_bytes=None))]
         assert first.settle()
-        self.known: dict[Name, Content] = {}  # what a key has, if it is held
+        # Maps each key to its contents, unless the block has been evicted.
+        self.known: dict[Name, Content] = {}
         self.pins: Counter[Name] = Counter()
         self.hits: list[Held] = []
-        self.left: list[Held] = []  # closed, but arrays made from their views are alive
+        # These hits are closed, but arrays made from their views are still alive.
+        self.left: list[Held] = []
         self.writing: tuple[kvstore.Writing, Name, Content, bool] | None = None
         self.num_puts = 0
         self.put_began: dict[Content, float] = {}
@@ -182,7 +184,7 @@ class StoreMachine(RuleBasedStateMachine):
     def in_the_background(
         self, space: int, puts: list[tuple[str, int, bool]], gets: list[tuple[str, bool]]
     ) -> None:
-        """Puts in one namespace beside gets of the other, some of them cancelled."""
+        """Runs async puts in one namespace and gets in the other, and cancels some of them."""
         store, other = self.stores[space], self.stores[1 - space]
         putting, getting = [], []
         for text, size, cancel in puts:
@@ -203,7 +205,8 @@ class StoreMachine(RuleBasedStateMachine):
         for names, given, transfer in putting:
             result = transfer.wait(10)
             assert len(result) == 1
-            if len(puts) > 1 or result[0] is Status.CANCELLED:  # then room may be short for a while
+            # Concurrent or cancelled puts can cause a brief lack of space.
+            if len(puts) > 1 or result[0] is Status.CANCELLED:
                 self.check_put([*names] * 2, [*given] * 2, [result[0], Status.OUT_OF_SPACE], True)
             else:
                 self.check_put(names, given, result, True)
@@ -227,17 +230,20 @@ class StoreMachine(RuleBasedStateMachine):
         if not commit:
             writing.abort()
             return
-        with suppress(kvstore.StaleKeys):  # it was cleared meanwhile
+        with suppress(kvstore.StaleKeys):  # The namespace may have been cleared meanwhile.
             result = writing.commit()
-            if result[0] is Status.EXISTS:  # at the beginning, or by now
+            # The key existed when the write began, or has been put since.
+            if result[0] is Status.EXISTS:
                 assert known_before or name in self.known
             else:
                 self.check_put([name], [content], result, True)
 
-    # ---- one by one
+    # ---- pin, touch, remove and clear
 
     def counted(self, names: list[Name], call: Callable[[Any], int]) -> int:
-        """A call that counts what is held; checks the bounds, and gives the count."""
+        """Makes a call that counts stored blocks, checks the count against the model, and
+        returns it.
+        """
         count = call([text for _, text in names])
         least = sum(self.must_be_held(name) for name in names)
         assert least <= count <= sum(name in self.known for name in names)
@@ -262,7 +268,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(space=SPACES, dice=st.integers(0, 3))
     def clear(self, space: int, dice: int) -> None:
-        if dice < 3:  # seldom, or there is never much to see
+        if dice < 3:  # Clear rarely, or the store would stay nearly empty.
             return
         self.stores[space].clear()
         for name in [name for name in self.known if name[0] == space]:
@@ -336,7 +342,7 @@ class StoreMachine(RuleBasedStateMachine):
             if held.views is not None or held.arrays
         )
 
-    # ---- always
+    # ---- invariants
 
     @invariant()
     def accounts_agree(self) -> None:
@@ -365,11 +371,12 @@ class StoreMachine(RuleBasedStateMachine):
             for name, item in listed.items():
                 assert item.length == self.known[name].size
                 assert item.pinned == (self.pins[name] > 0)
-            for name in set(names) - there:  # evicted: it may be put again with other bytes
+            for name in set(names) - there:  # An evicted key may be put again with different bytes.
                 self.forget(name)
                 num_gone += 1
         evictions = self.stores[0].usage().evictions
-        assert num_gone <= evictions - self.num_evictions  # nothing else takes a block away
+        # Only eviction may make a block disappear.
+        assert num_gone <= evictions - self.num_evictions
         self.num_evictions = evictions
 
     @invariant()
@@ -391,7 +398,7 @@ def run(examples: int, steps: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)  # a failure takes its time to shrink
+@pytest.mark.timeout(600)  # Hypothesis needs time to shrink a failure.
 def test_store_agrees_with_a_dict() -> None:
     run(examples=120, steps=50)
 

@@ -1,4 +1,4 @@
-"""An engine's own pages: every layout holds the same blocks, whoever wrote them."""
+"""Tests that blocks saved from any engine page layout load correctly into any other."""
 
 import ctypes
 import threading
@@ -56,7 +56,7 @@ LAYOUTS = {
 
 
 def one_tensor(spec: kvstore.BlockSpec, dtype: str) -> Array:
-    """All layers of a page touch; iterating gives the layers."""
+    """Returns a tensor indexed by layer first, in which each page's layers are contiguous."""
     assert spec.block_shape is not None
     return np.zeros((PAGES, *spec.block_shape), dtype).transpose(1, 0, 2, 3, 4, 5)
 
@@ -69,7 +69,7 @@ def make_layers(spec: kvstore.BlockSpec, layout: str, dtype: str) -> Any:
 
 
 def write(layers: Any, page: int, block: Array) -> None:
-    """By plain numpy: `block` has the shape (layer, K | V, head, token, element)."""
+    """Writes `block`, of shape (layer, K | V, head, token, element), to a page with plain numpy."""
     for layer, values in zip(layers, block, strict=True):
         if isinstance(layer, tuple):
             layer[0][page], layer[1][page] = values
@@ -92,7 +92,7 @@ def spec_of(dtype: str = "float16", **fields: Any) -> kvstore.BlockSpec:
 
 
 def blocks_of(spec: kvstore.BlockSpec, dtype: str, count: int, seed: int = 0) -> Array:
-    """Any bits are elements."""
+    """Returns blocks of random bits, viewed as `dtype`."""
     assert spec.block_bytes is not None
     bits = np.random.default_rng(seed).integers(0, 256, (count, spec.block_bytes), np.uint8)
     return bits.view(dtype).reshape(count, *spec.block_shape or ())
@@ -102,7 +102,7 @@ def same(a: Array, b: Array) -> bool:
     return np.ascontiguousarray(a).tobytes() == np.ascontiguousarray(b).tobytes()
 
 
-# ---- every way -----------------------------------------------------------------------------------
+# ---- every transport -----------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module", params=PLAIN)
@@ -110,7 +110,7 @@ def shared_way(request: pytest.FixtureRequest, nodes: Nodes, tmp_path_factory: A
     return Way(request.param, nodes, tmp_path_factory.mktemp("way"))
 
 
-# The dtype of the spec, and that of the arrays: bytes are taken for any.
+# Maps a spec's dtype to the numpy dtype of its arrays; raw bytes are valid for any dtype.
 DTYPES = {"float32": "f4", "float16": "f2", "int8": "i1", "float8_e4m3fn": "u1", "float64": "f8"}
 
 
@@ -156,7 +156,8 @@ def test_what_one_layout_saves_any_other_loads(
         assert result.stored == count - skip
         plain = np.zeros_like(blocks)
         assert store.get(keys, plain).ok
-        assert same(plain, blocks)  # in the order of the spec, whatever the engine's
+        # Blocks are stored in the spec's order, whatever the engine's layout.
+        assert same(plain, blocks)
         assert loading.load(keys, np.array(to_pages[skip:], np.int32), skip_blocks=skip).ok
         for i, page in enumerate(to_pages):
             expected = blocks[i] if i >= skip else np.zeros_like(blocks[i])
@@ -166,7 +167,7 @@ def test_what_one_layout_saves_any_other_loads(
 
 
 class Engine:
-    """Layers whose pages hold blocks, a cache of them, and a key for each page."""
+    """A fake engine with filled KV pages, a `PagedCache` over them, and one key per page."""
 
     def __init__(self, store: kvstore.Store, layers: Any = None) -> None:
         self.blocks = blocks_of(store.spec, "f2", PAGES)
@@ -202,7 +203,7 @@ def test_opaque_layers_are_bytes_behind_an_axis_of_pages() -> None:
         assert same(out, layers[:, [3, 1]].swapaxes(0, 1))
 
 
-# ---- blocks that do not come ---------------------------------------------------------------------
+# ---- failed loads --------------------------------------------------------------------------------
 
 
 def test_a_missing_block_leaves_its_page_and_a_damaged_one_zeroes_it(store: kvstore.Store) -> None:
@@ -234,11 +235,11 @@ def damage(view: memoryview) -> None:
     (ctypes.c_uint8 * 1).from_address(address + 100)[0] ^= 1
 
 
-# ---- in the background ---------------------------------------------------------------------------
+# ---- background transfers ------------------------------------------------------------------------
 
 
 def drained(cache: kvstore.PagedCache, saved: set[str], loaded: set[str]) -> set[int]:
-    """Waits until these have been named, each once; the failed pages."""
+    """Waits until `drain` has reported each of these tags once. Returns the failed pages."""
     failed: set[int] = set()
 
     def done() -> bool:
@@ -262,7 +263,7 @@ def test_a_tag_is_named_once_when_all_under_it_has_ended(store: kvstore.Store) -
     engine.cache.save(engine.keys[:4], [3], skip_blocks=3, tag="b")
     assert drained(engine.cache, {"a", "b"}, set()) == set()
     engine.zero()
-    engine.cache.load(engine.keys, range(PAGES), tag="a")  # a prefix of 4 is held
+    engine.cache.load(engine.keys, range(PAGES), tag="a")  # Only the first 4 blocks are stored.
     assert drained(engine.cache, set(), {"a"}) == {4, 5, 6}
     assert all(engine.holds(page, page) for page in range(4))
 
@@ -289,7 +290,7 @@ def test_pages_under_way_are_fenced_and_lent(nodes: Nodes, tmp_path: Any) -> Non
         engine.zero()
         engine.cache.load(engine.keys[2:3], [6], tag="slow")
         engine.cache.fence()
-        with node.paused():  # the tag is not named before its second transfer has ended
+        with node.paused():  # The tag must not be reported before its second transfer ends.
             engine.cache.load(engine.keys[:2], [4, 5], tag="slow")
             assert engine.cache.drain().loaded == set()
             engine.cache.fence([0, 1, 6])
@@ -332,7 +333,7 @@ def test_closing_the_store_ends_what_is_under_way(nodes: Nodes, tmp_path: Any) -
     ("dtype", "integer"), [("bfloat16", "i2"), ("float8_e4m3fn", "u1"), ("float32", "i4")]
 )
 def test_tensors_of_an_engine(dtype: str, integer: str) -> None:
-    """vLLM's on a GPU: the token before the head, and K and V of a cell side by side."""
+    """The layout is vLLM's on a GPU: tokens before heads, with each head's K and V adjacent."""
     torch = pytest.importorskip("torch")
     spec = spec_of(dtype)
     with kvstore.open(spec, dram=8 * MIB, timeout_s=10) as store:
@@ -367,7 +368,7 @@ def test_tensors_of_an_engine(dtype: str, integer: str) -> None:
                 cache.load(keys[:2], wrong)
 
 
-# ---- wrong calls ---------------------------------------------------------------------------------
+# ---- invalid calls -------------------------------------------------------------------------------
 
 
 def test_wrong_pages_are_named(store: kvstore.Store) -> None:
@@ -385,7 +386,7 @@ def test_wrong_pages_are_named(store: kvstore.Store) -> None:
                 call(keys, pages)
     with pytest.raises(InvalidArgument, match=r"pages\[2\] is 0, a duplicate"):
         cache.load(keys, [0, 1, 0])
-    assert cache.save(keys, [0, 0, 0]).ok  # a page may be saved as often as one likes
+    assert cache.save(keys, [0, 0, 0]).ok  # Unlike a load, a save may repeat a page.
     assert cache.save(keys[:0], []).ok
     assert cache.load(keys[:0], []).ok
 

@@ -1,6 +1,6 @@
-"""Blocks written and read in parts and layers, hits read in pieces, and tickets.
+"""Tests writing and reading blocks by part and by layer, partial reads of hits, and tickets.
 
-The spec: 4 layers of 2 heads, a part of 2 KiB is one head's K or V, so 4 parts a layer, 16 a block.
+A block has 4 layers of 2 heads. A part is one head's K or V (2 KiB), so a layer has 4 parts.
 """
 
 import contextlib
@@ -17,11 +17,11 @@ from kvstore import BlockSpec, InvalidArgument, Status
 
 SPEC = BlockSpec("m", dtype="float16", layers=4, kv_heads=2, head_dim=64)
 SIZE, PART, LAYER = 32_768, 2048, 8192
-TOKENS = list(range(48))  # three blocks
+TOKENS = list(range(48))  # These tokens make three blocks.
 
 
 def given() -> Bytes:
-    """(3, 4 layers, 4 parts, 2048)"""
+    """Returns test data with the shape (3 blocks, 4 layers, 4 parts, 2048 bytes)."""
     assert (SPEC.block_bytes, SPEC.parts.part_bytes, SPEC.parts.count(SIZE)) == (SIZE, PART, 16)
     return blocks(range(3), SIZE).reshape(3, 4, 4, PART)
 
@@ -86,7 +86,7 @@ def test_an_exception_in_the_with_leaves_nothing_and_goes_on() -> None:
     with opened(SPEC) as store:
         keys = store.keys(TOKENS)
         layers = [data[:, 0], data[:, 1], data[:, 2]]
-        with pytest.raises(IndexError), store.writing(keys) as writing:  # noqa: PT012 - within
+        with pytest.raises(IndexError), store.writing(keys) as writing:  # noqa: PT012
             for layer in range(4):
                 writing.layer(layer, layers[layer])
         assert (writing.result, store.usage().slots) == (None, 0)
@@ -97,7 +97,7 @@ def test_an_exception_in_the_with_leaves_nothing_and_goes_on() -> None:
             with pytest.raises(kvstore.StoreClosed):
                 writing.layer(1, data[:, 1])
         assert (writing.result, store.usage().slots) == (None, 0)
-        writing.abort()  # again is no error
+        writing.abort()  # A second abort is not an error.
 
 
 def test_a_dropped_writing_leaves_nothing() -> None:
@@ -117,10 +117,11 @@ def test_blocks_held_already_are_passed_over() -> None:
         with store.writing(keys) as writing:
             assert store.usage().granted_blocks == 2
             wrong = data.copy()
-            wrong[0] = 0  # is not looked at
+            wrong[0] = 0  # Block 0 is already stored, so its new bytes are ignored.
             for layer in range(4):
                 writing.layer(layer, wrong[:, layer])
-            assert store.put(keys[1:2], data[1:2]).stored == 1  # another is quicker
+            # Another writer commits block 1 first.
+            assert store.put(keys[1:2], data[1:2]).stored == 1
         assert writing.result is not None
         assert list(writing.result) == [Status.EXISTS, Status.EXISTS, Status.OK]
         assert stored(store, keys)
@@ -209,7 +210,8 @@ def test_ending_while_another_thread_writes_never_tears_a_block(how: str) -> Non
             rewriting = pool.submit(write_all, writing, versions[1])
             time.sleep(0.002)
             end = {"commit": writing.commit, "abort": writing.abort, "close": store.close}[how]
-            with contextlib.suppress(InvalidArgument):  # "still writing": then nothing was done
+            # The call may fail with "still writing", in which case it has no effect.
+            with contextlib.suppress(InvalidArgument):
                 end()
             assert isinstance(rewriting.exception(30), kvstore.StoreClosed | None)
             if how != "close" and store.exists(["k"]).any():
@@ -230,7 +232,7 @@ def test_parts_and_layers_are_read_under_one_lease() -> None:
         keys = store.keys(TOKENS)
         assert store.put(keys, data).ok
         with store.match_prefix(keys) as hit:
-            assert store.remove(keys) == 3  # the lease keeps what it has
+            assert store.remove(keys) == 3  # Leased blocks stay readable after their removal.
             for layer in range(4):
                 got = np.zeros((3, LAYER), np.uint8)
                 result = hit.read_layer(layer, got)
@@ -241,7 +243,8 @@ def test_parts_and_layers_are_read_under_one_lease() -> None:
                 assert hit.read_part(part, got.view(np.float16)).ok
                 assert np.array_equal(got, data.reshape(3, 16, PART)[:, part])
             got = np.full((2, PART), 0xAB, np.uint8)
-            assert hit.read_part(5, got).blocks == 2  # of the first two blocks
+            # The target has room for only the first two blocks.
+            assert hit.read_part(5, got).blocks == 2
             with pytest.raises(InvalidArgument, match=r"layers 0 to 3"):
                 hit.read_layer(4, got)
             with pytest.raises(InvalidArgument, match=r"parts 0 to 15"):
@@ -269,7 +272,7 @@ def test_a_hit_is_read_from_any_block_into_less_or_more_room() -> None:
     with opened() as store:
         assert store.put(["k"], [b"x"]).ok
         with store.match_prefix(["k"]) as hit, pytest.raises(InvalidArgument, match="list"):
-            hit.read(bytearray(1))  # of how many blocks of what size?
+            hit.read(bytearray(1))  # A flat buffer does not show the number or sizes of the blocks.
 
 
 def test_a_hit_may_be_shorter_than_its_match() -> None:
@@ -282,7 +285,7 @@ def test_a_hit_may_be_shorter_than_its_match() -> None:
             assert (match.blocks, hit.blocks) == (3, 1)
             with pytest.raises(InvalidArgument, match="entered already"):
                 match.__enter__()
-        with match as hit:  # after it was left it can be entered again
+        with match as hit:  # A match can be entered again after its `with` block ends.
             assert hit.blocks == 1
 
 
@@ -301,13 +304,14 @@ def test_a_ticket_leases_the_same_blocks_for_another_handle() -> None:
             assert redeemed is not None
             assert store.usage().leased_blocks == 4
         assert store.remove(keys) == 3
-        assert store.usage().leased_blocks == 2  # each side releases its own
+        # The issuer and the redeemer of a ticket release their leases separately.
+        assert store.usage().leased_blocks == 2
         with redeemed as mine:
             got = np.zeros((2, SIZE), np.uint8)
             assert mine.read(got).ok
             assert is_block(got[0], 1)
             assert is_block(got[1], 2)
-            again = store.redeem(mine.ticket())  # one of its own
+            again = store.redeem(mine.ticket())  # A redeemed hit can issue its own ticket.
             assert again is not None
         assert store.usage().slots == 2
         assert again.close()
@@ -319,7 +323,7 @@ def test_a_ticket_dies_with_its_lease_and_its_namespace() -> None:
         assert store.put(["k"], [b"x"]).ok
         with store.match_prefix(["k"]) as hit:
             ticket = hit.ticket()
-            assert other.redeem(ticket) is None  # another namespace's
+            assert other.redeem(ticket) is None  # A ticket is not valid in another namespace.
             assert store.redeem(bytes(16)) is None
             assert store.redeem(ticket[:-1] + bytes([ticket[-1] ^ 1])) is None
         assert store.redeem(ticket) is None
@@ -328,7 +332,8 @@ def test_a_ticket_dies_with_its_lease_and_its_namespace() -> None:
         with store.match_prefix(["k"]) as hit:
             ticket = hit.ticket()
             time.sleep(0.02)
-            assert store.put(["new"], [bytes(8 * MIB)], timeout=10).ok  # revokes it
+            # This put needs the memory, so it revokes the expired lease.
+            assert store.put(["new"], [bytes(8 * MIB)], timeout=10).ok
             assert store.redeem(ticket) is None
         assert hit.held is False
 

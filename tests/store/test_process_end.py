@@ -1,4 +1,4 @@
-"""What a store leaves behind when its process exits or dumps core."""
+"""Tests what a store leaves behind when its process exits or dumps core."""
 
 import re
 import subprocess
@@ -34,7 +34,8 @@ def test_an_earlier_atexit_handler_finds_the_store_open_and_its_put_is_kept(tmp_
     done = subprocess.run(command, env=same_package(), capture_output=True, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, b"")
     with kvstore.open(SPEC, dram="16MiB", ssd=tmp_path / "ssd", ssd_capacity="16MiB") as store:
-        assert store.exists(["last"]).all()  # Only a close writes it to the disk.
+        # The block reaches the SSD only if the store was closed.
+        assert store.exists(["last"]).all()
 
 
 def test_neither_a_client_nor_a_node_would_dump_the_pool(tmp_path):

@@ -1,4 +1,4 @@
-"""Blocks of odd and of mixed sizes: a pool holds them without waste, and never fragments."""
+"""Tests blocks of odd and of mixed sizes: a pool holds them without waste, and never fragments."""
 
 from pathlib import Path
 
@@ -33,8 +33,8 @@ def test_a_fresh_chain_stays_whole_while_older_blocks_are_there(
     way: Way, old: int, new: int, count: int
 ) -> None:
     with way.opened(dram=64 * MIB) as store:
-        # The node may have had other tests' blocks. Their places are taken again in any order, and
-        # then old and young share frames: one large block puts that right.
+        # Slots freed by earlier tests are reused in any order, mixing old and new blocks.
+        # Putting and removing one large block resets the pool's frames.
         assert store.put(["all"], [bytes(60 * MIB)]).ok
         assert store.remove(["all"]) == 1
         before = names(64 * MIB // old + 50, "old")
@@ -113,7 +113,7 @@ def test_holes_between_small_blocks_serve_a_large_one() -> None:
         store.remove(keys[::2])
         usage = store.usage()
         assert usage.free_bytes >= 4 * MIB
-        assert usage.largest_free_bytes < 2 * MIB  # nowhere a whole frame
+        assert usage.largest_free_bytes < 2 * MIB  # No 2 MiB frame is completely free.
         assert store.put(["large"], [block(1, 4 * MIB)]).ok
         got = np.zeros(4 * MIB, np.uint8)
         assert store.get(["large"], [got]).ok
@@ -121,7 +121,7 @@ def test_holes_between_small_blocks_serve_a_large_one() -> None:
 
 
 def churn(puts: int, seed: int, audit_every: int) -> None:
-    """Log-uniform sizes from 1 B to 8 MiB into 256 MiB; a block is a slice of words somewhere."""
+    """Puts and verifies blocks with log-uniform sizes from 1 B to 8 MiB, in a 256 MiB pool."""
     random = np.random.default_rng(seed)
     largest = 8 * MIB
     words = block(seed, 3 * largest)
@@ -176,6 +176,6 @@ def test_a_growing_pool_takes_memory_as_blocks_need_it() -> None:
         assert store.get([f"{number}" for number in range(100)], got).ok
         assert not got.any()
         assert store.usage().evictions == 0
-        for number in range(1200):  # at its full size it evicts as any other
+        for number in range(1200):  # At its full size, a growing pool evicts like any other.
             assert store.put([f"more {number}"], kv[:1]).ok
         store.audit()

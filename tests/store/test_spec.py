@@ -1,4 +1,4 @@
-"""What a `BlockSpec` accepts and works out, and `Keys` as a value."""
+"""Tests the validation and derived fields of `BlockSpec`, and the value semantics of `Keys`."""
 
 import pickle
 from dataclasses import FrozenInstanceError, replace
@@ -110,7 +110,7 @@ def test_block_bytes_are_one_ranks() -> None:
         65536,
         32768,
         16384,
-        16384,  # more ranks than heads: each holds one
+        16384,  # With more ranks than heads, each rank holds one head.
         16384,
     ]
     assert spec_of(dtype="float8_e5m2").block_bytes == 65536
@@ -135,8 +135,10 @@ def test_item_bytes_are_those_of_numpy_where_it_has_the_dtype() -> None:
         ({"head_dim": 64}, 1, 2048, 2 * 2 * 8),
         ({"head_dim": 63}, 2, 4032, 2 * 2 * 4),
         ({"head_dim": 16}, 4, 2048, 2 * 2 * 2),
-        ({"head_dim": 1}, 8, 256, 2 * 2),  # all heads make less than 2 KiB
-        ({"head_dim": 16, "kv_heads": 6}, 6, 3072, 2 * 2),  # 4 heads would do, 4 is no divisor
+        # All heads together are smaller than the 2 KiB that a part should have.
+        ({"head_dim": 1}, 8, 256, 2 * 2),
+        # Four heads would reach 2 KiB, but 4 does not divide 6.
+        ({"head_dim": 16, "kv_heads": 6}, 6, 3072, 2 * 2),
         ({"head_dim": 16, "kv_heads": 12}, 4, 2048, 2 * 2 * 3),
         ({"head_dim": 16, "world_size": 4}, 2, 1024, 2 * 2),
         ({"kv_heads": 7, "head_dim": 32}, 7, 7168, 2 * 2),

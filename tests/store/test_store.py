@@ -1,4 +1,4 @@
-"""put and get on one store: the bytes put are the bytes got, and every answer says what it is."""
+"""Tests that put and get on an embedded store preserve bytes and return accurate statuses."""
 
 import dataclasses
 import logging
@@ -29,7 +29,7 @@ import kvstore
 from kvstore import BlockSpec, Status, _core
 
 GEOMETRY: dict[str, Any] = {"layers": 2, "kv_heads": 2, "head_dim": 32}
-TOKENS = list(range(100, 260))  # ten blocks of 16
+TOKENS = list(range(100, 260))  # These tokens make ten 16-token blocks.
 
 
 def numbered(count: int, spec: BlockSpec, first: int = 0) -> Bytes:
@@ -38,7 +38,7 @@ def numbered(count: int, spec: BlockSpec, first: int = 0) -> Bytes:
 
 
 def typed(spec: BlockSpec) -> Bytes:
-    """Three blocks of the spec's size, as bytes; such as bool can have."""
+    """Returns the raw bytes of three blocks, limited to 0 and 1 if the dtype is bool."""
     got = numbered(3, spec)
     return got % 2 if spec.dtype == "bool" else got
 
@@ -57,7 +57,7 @@ def test_every_dtype_round_trips_bit_for_bit(dtype: str) -> None:
         assert store.put(keys, given).ok
         got = np.zeros_like(given)
         assert store.get(keys, got).ok
-        assert got.tobytes() == given.tobytes()  # NaNs too
+        assert got.tobytes() == given.tobytes()  # Comparing bytes also covers NaNs.
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float8_e4m3fn", "float8_e5m2", "bool"])
@@ -72,7 +72,7 @@ def test_every_tensor_dtype_round_trips_bit_for_bit(dtype: str) -> None:
         got = torch.zeros_like(given)
         assert store.get(keys, got).ok
         assert got.view(torch.uint8).numpy().tobytes() == raw.tobytes()
-        as_bytes = np.zeros_like(raw)  # a tensor put, an array got
+        as_bytes = np.zeros_like(raw)  # A block put from a tensor can be read into an array.
         assert store.get(keys, as_bytes).ok
         assert np.array_equal(as_bytes, raw)
 
@@ -99,7 +99,8 @@ def test_odd_sizes_at_odd_addresses_round_trip() -> None:
 def test_blocks_beyond_4_gib_round_trip(size: int) -> None:
     memory = np.empty(size, np.uint8)
     with opened(dram=size + 2 * MIB, timeout_s=600) as store:
-        for start in range(0, size, 64 * MIB):  # piece by piece: the machine has no room for two
+        # Fill in chunks, to avoid a second copy of the block in memory.
+        for start in range(0, size, 64 * MIB):
             piece = memory[start : start + 64 * MIB]
             piece[:] = block(start, len(piece))
         assert store.put(["large"], [memory]).ok
@@ -137,7 +138,7 @@ def test_strided_arrays_round_trip_by_their_logical_contents(shape: str) -> None
         assert store.get(keys, target).ok
         assert np.array_equal(target, given)
         target[:] = 0xABCD
-        assert (around == 0xABCD).all()  # neighbours were not touched
+        assert (around == 0xABCD).all()  # The memory between the strides is untouched.
 
         target.setflags(write=False)
         with pytest.raises(kvstore.InvalidArgument, match="read-only"):
@@ -156,7 +157,7 @@ def test_blocks_of_pieces_and_pointers_round_trip() -> None:
         assert is_block(got, 1)
 
 
-# ---- typed answers -------------------------------------------------------------------------------
+# ---- statuses ------------------------------------------------------------------------------------
 
 
 def test_absent_and_failed_are_different_answers() -> None:
@@ -171,7 +172,7 @@ def test_absent_and_failed_are_different_answers() -> None:
         failed = store.get(["held", "absent"], [late, bytearray(1)], timeout=1e-9)
         assert list(failed) == [Status.TIMED_OUT, Status.MISS]
         assert failed.nbytes.tolist() == [0, 0]
-        assert late.count(0) == len(late)  # a failed item's memory is zeroed
+        assert late.count(0) == len(late)  # A failed item's memory is zeroed.
         assert store.put(["held"], [b"other"])[0] is Status.EXISTS
         assert store.match_prefix(["absent"]).blocks == 0
 
@@ -205,7 +206,8 @@ def test_get_marks_each_missing_item_and_never_says_ok() -> None:
 
 
 def test_hit_counters_equal_the_script() -> None:
-    script = [10] * 37 + [3] * 20 + [0] * 43  # blocks held of each lookup's ten
+    # Each entry is the number of hits in a ten-block lookup.
+    script = [10] * 37 + [3] * 20 + [0] * 43
     with opened() as store:
         chains = [names(10, f"{i}.") for i in range(100)]
         for keys, held in zip(chains, script, strict=True):
@@ -323,7 +325,7 @@ def test_hits_after_clear_are_never_older_than_the_clear() -> None:
     writers, words = 8, 2048
     places = np.arange(words, dtype=np.uint64)
     until = time.monotonic() + 2
-    completed = [1]  # version after the last clear that has returned
+    completed = [1]  # Holds the namespace version after the last completed clear.
     chains = [[writer] * 16 for writer in range(writers)]
     with opened() as store, ThreadPoolExecutor(writers + 3) as pool:
 
@@ -373,7 +375,7 @@ def test_the_names_of_a_put_are_hashed_in_one_call() -> None:
 
 
 def use_a_store(barrier: Any) -> None:
-    """Five times: opens one, puts and gets a block, closes it, together with others."""
+    """Opens, uses and closes a store five times, in step with the other users of `barrier`."""
     for number in range(5):
         barrier.wait(60)
         with kvstore.open(ANY, dram=4 * MIB) as store:
@@ -396,7 +398,7 @@ def test_many_stores_open_at_once() -> None:
     assert [process.exitcode for process in processes] == [0] * 8
 
 
-# ---- memory and start ----------------------------------------------------------------------------
+# ---- memory use and startup ----------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -415,11 +417,12 @@ def test_memory_beside_the_payload_is_bounded() -> None:
             return sum(now[name] - before[name] for name in ("RssAnon", "RssShmem"))
 
         most = 200 * count + 0.002 * size * count
-        assert growth(0, count) < most + 16 * MIB  # tables begin in huge pages
+        # The 16 MiB margin covers the tables' initial huge pages.
+        assert growth(0, count) < most + 16 * MIB
         assert growth(count, 2 * count) < most
         assert store.usage().blocks == 2 * count
         store.clear()
-        assert growth(0, count) < 6 * MIB  # lists of what is vacant, once
+        assert growth(0, count) < 6 * MIB  # The free lists grow once, after the first clear.
         store.clear()
         assert growth(count, 2 * count) < MIB
 
@@ -473,6 +476,7 @@ def test_closing_the_last_store_gives_the_memory_back() -> None:
     store.close()
     assert resident()["RssShmem"] - before >= 64 * MIB
     other.close()
-    assert resident()["RssShmem"] - before < 8 * MIB  # though all these names live
+    # The memory is freed although the Python objects are still referenced.
+    assert resident()["RssShmem"] - before < 8 * MIB
     assert writing.result is not None
     assert [hit.held, writing.result.ok, match.blocks] == [True, True, 1]

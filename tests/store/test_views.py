@@ -1,4 +1,6 @@
-"""Views: memory of a block without a copy; read-only, bounded, leased until the last is gone."""
+"""Tests zero-copy views, which are read-only, limited in total size, and hold a lease while
+alive.
+"""
 
 import ctypes
 import gc
@@ -69,7 +71,7 @@ def test_leaving_while_an_array_is_alive_raises_buffer_error() -> None:
         assert (usage.leased_blocks, usage.view_bytes) == (3, 3000)
         assert store.remove(names(3)) == 3
         assert store.put(names(3), blocks(range(3), 1000, 1)).ok
-        assert is_block(array, 1)  # its memory was not reused
+        assert is_block(array, 1)  # The viewed memory was not reused.
         assert store.usage().slots == 6
         del array
         usage = store.usage()
@@ -96,7 +98,7 @@ def test_leaving_while_a_slice_is_alive_raises_buffer_error(make: str) -> None:
         assert bytes(made[:5]) in block(1, 1000).tobytes()
         del made
         assert store.usage().leased_blocks == 0
-        assert hit.close()  # nothing is left of it
+        assert hit.close()  # Closing succeeds now that no slice is left.
 
 
 def test_an_exception_in_the_with_is_not_replaced_by_buffer_error() -> None:
@@ -105,7 +107,7 @@ def test_an_exception_in_the_with_is_not_replaced_by_buffer_error() -> None:
         arrays = []
         match = store.match_prefix(["k"])
         arrays.append(np.frombuffer(match.__enter__().views()[0][0], np.uint8))
-        match.__exit__(KeyError, KeyError(), None)  # raises nothing of its own
+        match.__exit__(KeyError, KeyError(), None)  # __exit__ must not raise BufferError here.
         assert store.usage().leased_blocks == 1
         assert is_block(arrays.pop(), 1)
         assert store.usage().leased_blocks == 0
@@ -133,9 +135,9 @@ def test_views_beyond_their_share_are_refused_and_read_works() -> None:
         ):
             three.views()
         with store.match_prefix(held[:2]) as two:
-            assert len(two.views()) == 2  # exactly the share
+            assert len(two.views()) == 2  # Two blocks exactly reach the limit on viewed bytes.
             assert store.usage().view_bytes == store.usage().view_bytes_max == 2 * MIB
-            assert len(two.views()) == 2  # again costs nothing
+            assert len(two.views()) == 2  # A repeated call does not count against the limit.
             with store.match_prefix(held[2:3]) as one:
                 with pytest.raises(kvstore.ViewsRefused, match=rf"{2 * MIB}"):
                     one.views()
@@ -155,7 +157,7 @@ def test_views_never_lapse() -> None:
         held = fill(store)
         with store.match_prefix(held[:4]) as hit:
             views = hit.views()
-            for number in range(12):  # room for four at a time
+            for number in range(12):  # The views leave room for four other blocks at a time.
                 assert store.put([f"new {number}"], [block(number, MIB, 1)], timeout=5).ok
             assert all(is_block(joined(views[i]), i) for i in range(4))
             assert store.exists(held[:4]).all()
