@@ -1,6 +1,6 @@
-"""Every command takes a store's address by --connect, and in the ways of the releases.
+"""Tests that every command accepts an address by --connect, and in the forms of older releases.
 
-The addresses here refuse connections, so a command's error shows which one it has tried.
+The test addresses refuse connections, so a command's error shows which one it tried.
 """
 
 import functools
@@ -15,7 +15,7 @@ from builders import write_private
 from kvstore.cli import address
 from kvstore.cli.main import app
 
-# `older` are the words before the address in a released form other than --connect.
+# `older` holds the arguments that preceded the address in earlier releases, instead of --connect.
 Row = namedtuple("Row", "words older reads_variable changes", defaults=(False,))  # noqa: PYI024
 Done = namedtuple("Done", "exit_code output stderr")  # noqa: PYI024
 ARGUMENT, MASTER = (), ("--master",)
@@ -38,7 +38,7 @@ ROWS = {
     "replay": Row(f"trace.jsonl {SMALL}", None, False),
     "bench transfer": Row(f"--transport tcp --total 1MiB --rounds 1 {SMALL}", None, False),
 }
-# These name a daemon in another sense, and their help says that the variable is not for them.
+# These commands use addresses differently, and their help says that they ignore KVSTORE_ADDRESS.
 OTHERS = ("node", "conductor serve", "drain")
 
 
@@ -51,7 +51,7 @@ def rows(wanted=lambda _: True):
 
 @functools.cache
 def program():
-    """CliRunner would build it for each call, which takes longer than most of these tests."""
+    """Builds the CLI once, because CliRunner's rebuild per call would dominate the test time."""
     return typer.main.get_command(app)
 
 
@@ -63,7 +63,9 @@ def commands(command, words=()):
 
 
 class Shell:
-    """Its three addresses are the given one, the variable's and the default."""
+    """Runs commands with three distinct addresses: an explicit one, KVSTORE_ADDRESS and the
+    default.
+    """
 
     def __init__(self, addresses, monkeypatch, capsys):
         self.addresses = self.given, self.variable, self.default = addresses

@@ -1,4 +1,4 @@
-"""`kvstore bench transfer`: what it reports, that it notices wrong bytes, what it refuses."""
+"""Tests `kvstore bench transfer`: what it reports, that it notices wrong bytes, what it refuses."""
 
 import json
 import os
@@ -35,7 +35,9 @@ def small(**changes: Any) -> BenchReport:
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """The command in this process, on 64 blocks of 4 KiB in calls of 8."""
+    """Provides a function that runs the benchmark in process, on 64 4-KiB blocks in batches
+    of 8.
+    """
 
     def call(*arguments: object) -> subprocess.CompletedProcess[str]:
         monkeypatch.setenv("COLUMNS", "80")
@@ -55,7 +57,7 @@ def test_report_counts_what_was_done():
     report = small()
     assert report.ok
     assert (report.blocks, report.rounds, report.threads) == (64, 2, 1)
-    assert report.verified_bytes == 3 * 256 * KIB  # the round that is not counted is checked too
+    assert report.verified_bytes == 3 * 256 * KIB  # The warm-up round is verified too.
     assert [(each.transport, each.operation) for each in report.figures] == [
         ("local", "put"),
         ("local", "get"),
@@ -72,7 +74,8 @@ def test_report_counts_what_was_done():
 
 
 def test_threads_share_the_blocks():
-    report = small(threads=3, operation="get")  # 22, 21 and 21 blocks: 3 calls each
+    # The threads get 22, 21 and 21 blocks, which takes 3 calls each.
+    report = small(threads=3, operation="get")
     assert report.ok
     (figures,) = report.figures
     assert figures.operation == "get"
@@ -87,7 +90,7 @@ def test_progress_is_told_after_each_round_of_each_transport():
 
 
 def test_a_rate_is_bytes_over_seconds(monkeypatch: pytest.MonkeyPatch):
-    """A put that takes 10 ms longer is slower by that, in its rate and in its calls."""
+    """Adding 10 ms to each put must show in both the throughput and the call latency."""
     put = kvstore.Store.put
 
     def slow(self: Any, *arguments: Any, **options: Any) -> Any:
@@ -128,7 +131,7 @@ def test_wrong_bytes_are_counted(monkeypatch: pytest.MonkeyPatch, damage: Any):
     broken_get(monkeypatch, damage)
     report = small()
     assert not report.ok
-    assert report.wrong_blocks == 3 * 8  # the last of each call
+    assert report.wrong_blocks == 3 * 8  # The last block of each call was damaged.
     assert report.as_dict()["ok"] is False
 
 
@@ -150,7 +153,7 @@ def test_an_error_in_a_thread_ends_them_all(monkeypatch: pytest.MonkeyPatch):
     put = kvstore.Store.put
 
     def failing(self: Any, keys: Any, *arguments: Any, **options: Any) -> Any:
-        if len(keys) == 5:  # the last call of threads 1 to 3, which have 21 blocks
+        if len(keys) == 5:  # Only the last call of a thread with 21 blocks has 5 keys.
             raise KvstoreError("this one")
         return put(self, keys, *arguments, **options)
 
@@ -203,10 +206,10 @@ def test_a_node_is_stopped_after_an_error(monkeypatch: pytest.MonkeyPatch):
 
 
 def commands() -> list[str]:
-    """Of all processes."""
+    """Returns the command lines of all running processes."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):  # ended meanwhile
+        with suppress(OSError):  # The process may have exited meanwhile.
             found.append(path.read_text(errors="replace"))
     return found
 
@@ -219,7 +222,7 @@ def test_a_node_that_runs_is_measured_and_left_as_it_was(run: Run, tmp_path: Pat
             store.put(["mine"], [bytes(4 * KIB)])
             for arguments, transport in (
                 ((node.address, "--transport", "tcp"), "tcp"),
-                ((node.address,), "shm"),  # what a client chooses on the same machine
+                ((node.address,), "shm"),  # A client on the node's host chooses shared memory.
                 ((tmp_path / "sock", "--op", "get"), "shm"),
             ):
                 done = run("--token-file", secret, "--json", "--connect", *arguments)
@@ -229,7 +232,7 @@ def test_a_node_that_runs_is_measured_and_left_as_it_was(run: Run, tmp_path: Pat
                 assert all(each["node_cpu_s_per_gb"] is None for each in figures)
             assert [each.text for each in store.list()] == ["mine"]
 
-        done = run("--connect", node.address)  # without the secret
+        done = run("--connect", node.address)  # This run omits the token.
         assert done.returncode == 2
         assert "token" in done.stderr
         done = run("--connect", node.address, "--token-file", secret, "--total", "64MiB")
@@ -352,7 +355,7 @@ def test_options_are_checked_where_they_are_made():
     assert BenchOptions(connect="127.0.0.1:7400").transports == ("auto",)
 
 
-# ---- what it is compared with --------------------------------------------------------------------
+# ---- baselines -----------------------------------------------------------------------------------
 
 
 def test_the_loopback_stream_arrives_whole():

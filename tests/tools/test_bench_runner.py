@@ -1,4 +1,6 @@
-"""bench/run.py: its workloads, its harness, its comparisons, and the tables that it writes."""
+"""Tests bench/run.py: its workloads, its harness, its comparisons, and the tables that it
+writes.
+"""
 
 import json
 import runpy
@@ -21,7 +23,9 @@ PAGE = f"Before.\n\n<!-- workload loads: ms -->\n\n{TABLE}\n\n<!-- end -->\n\nAf
 
 @pytest.fixture
 def bench(monkeypatch):
-    """The runner as a module. Its folder leaves the path again, where its links would hide vLLM."""
+    """Loads bench/run.py. sys.path is restored afterwards, because links in bench/ would
+    hide vLLM.
+    """
     monkeypatch.setattr(sys, "path", [str(BENCH), *sys.path])
     return SimpleNamespace(**runpy.run_path(str(BENCH / "run.py")))
 
@@ -42,7 +46,7 @@ def tables_of(done):
 
 
 def test_the_marked_tables_are_those_of_the_committed_results(bench):
-    """If not: python bench/run.py WORKLOAD --write"""
+    """If the tables are out of date, run `python bench/run.py WORKLOAD --write`."""
     page = (ROOT / "docs/benchmarks.md").read_text()
     assert bench.tables.fresh(ROOT) == page
     marked = bench.tables.MARKED.findall(page)

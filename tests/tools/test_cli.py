@@ -1,4 +1,4 @@
-"""The command as a user runs it: its own process, no terminal, 80 columns."""
+"""Tests the `kvstore` command as a user runs it, with no terminal and 80 columns."""
 
 import json
 import os
@@ -26,7 +26,7 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """The command in this process, which saves half a second a call."""
+    """Provides a function that runs the command in process, which saves half a second per call."""
 
     def call(*arguments: object, traces: object = None) -> subprocess.CompletedProcess[str]:
         monkeypatch.setenv("COLUMNS", "80")
@@ -107,7 +107,7 @@ def test_version_is_the_packages() -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, version.stdout, "")
 
 
-# ---- the main job --------------------------------------------------------------------------------
+# ---- normal use ----------------------------------------------------------------------------------
 
 
 def test_demo_ends_with_a_table_and_what_to_try_next() -> None:
@@ -238,7 +238,7 @@ def test_sim_live_says_when_the_machine_does_not_keep_up(
     arrive = Conductor.arrive
 
     def slow(*arguments: Any) -> Decision:
-        time.sleep(0.01)  # in which all 20 requests come
+        time.sleep(0.01)  # All 20 requests fall due during this delay.
         return arrive(*arguments)
 
     monkeypatch.setattr(Conductor, "arrive", slow)
@@ -257,7 +257,7 @@ def test_sim_paper_says_what_holds_and_needs_its_files(run: Run, tmp_path: Path)
     assert_refused(run("sim", "paper", "--experiments", tmp_path), "no experiments")
 
 
-# ---- what goes wrong -----------------------------------------------------------------------------
+# ---- errors --------------------------------------------------------------------------------------
 
 
 def test_missing_and_broken_traces_are_one_clear_line(
@@ -305,7 +305,7 @@ def test_wrong_bytes_exit_1_and_are_named(
     run: Run, trace: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def corrupt(got: Any, ids: Any, *, generation: int) -> Any:
-        got[-1, 9] ^= 1  # as if the store had returned it so
+        got[-1, 9] ^= 1  # Simulate a store that returns a wrong bit.
         return check_payload(got, ids, generation=generation)
 
     monkeypatch.setattr("kvstore.replay.client.check_payload", corrupt)
@@ -324,7 +324,7 @@ def test_wrong_bytes_exit_1_and_are_named(
 @pytest.mark.parametrize("clients", [1, 3])
 def test_interrupting_ends_clean_with_130(tmp_path: Path, clients: int) -> None:
     path = tmp_path / "slow.jsonl"
-    write_trace(path, make_trace(0, 200))  # 50 s of trace time
+    write_trace(path, make_trace(0, 200))  # The trace spans 50 s.
     arguments = ["replay", str(path), "--speed", "1", "--clients", str(clients)]
     with subprocess.Popen(
         [*COMMAND, *arguments],
@@ -334,8 +334,8 @@ def test_interrupting_ends_clean_with_130(tmp_path: Path, clients: int) -> None:
         start_new_session=True,
     ) as process:
         assert process.stderr is not None
-        assert "200 requests" in process.stderr.readline()  # from here on it replays
-        os.killpg(process.pid, signal.SIGINT)  # as a terminal does it
+        assert "200 requests" in process.stderr.readline()  # The replay starts after this line.
+        os.killpg(process.pid, signal.SIGINT)  # Signal the whole group, as a terminal does.
         rest = process.communicate(timeout=20)[1]
     assert process.returncode == 130
     assert "interrupted" in rest
@@ -349,7 +349,8 @@ def test_a_terminated_command_leaves_no_folders_and_no_processes(tmp_path: Path)
         [*COMMAND, "sim", "live", "--engines", "1", "--speed", "0.01"],
         env=environment(TMPDIR=str(tmp_path)),
     ) as process:
-        while not list(tmp_path.glob("*/engine 0.log")):  # from here on its node runs
+        # Once this log exists, the command's node is running.
+        while not list(tmp_path.glob("*/engine 0.log")):
             assert time.monotonic() < deadline
             time.sleep(0.01)
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
@@ -357,14 +358,15 @@ def test_a_terminated_command_leaves_no_folders_and_no_processes(tmp_path: Path)
         assert process.wait(60) == 128 + signal.SIGTERM
     assert list(tmp_path.iterdir()) == []
     assert children
-    while any(map(is_running, children)):  # one that was just started ends by itself
+    while any(map(is_running, children)):  # A child that had only just started exits by itself.
         assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
 def is_running(pid: str) -> bool:
     try:
-        return Path("/proc", pid, "cmdline").read_bytes() != b""  # it is empty once it has ended
+        # A zombie process has an empty command line.
+        return Path("/proc", pid, "cmdline").read_bytes() != b""
     except (FileNotFoundError, ProcessLookupError):
         return False
 
@@ -378,7 +380,8 @@ def test_interrupting_says_only_that(
     monkeypatch.setattr("kvstore.cli.sim.replay_cache", interrupted)
     done = run("sim", "cache", trace)
     assert (done.returncode, done.stdout) == (130, "")
-    assert done.stderr.splitlines()[1:] == ["kvstore: interrupted"]  # after the trace's form
+    # The first line reports the trace's format.
+    assert done.stderr.splitlines()[1:] == ["kvstore: interrupted"]
 
 
 def test_interrupting_while_modules_load_is_quiet() -> None:

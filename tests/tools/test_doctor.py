@@ -1,4 +1,4 @@
-"""`kvstore doctor`: every line is true of this machine, and a broken thing is an exit code."""
+"""Tests that `kvstore doctor` describes the host correctly, and exits nonzero if a check fails."""
 
 import json
 import socket
@@ -84,7 +84,8 @@ def test_a_port_in_use_is_a_note() -> None:
 def test_each_node_of_a_cluster_is_tried_and_those_that_fail_are_named(tmp_path: Path) -> None:
     with Pool(tmp_path) as pool, socket.socket() as nobody:
         master = NodeAddress(pool.master.address, b"")
-        assert [each.state for each in doctor.reach(master)] == ["broken", "ok"]  # It has no node.
+        # The cluster has no node yet.
+        assert [each.state for each in doctor.reach(master)] == ["broken", "ok"]
         nobody.bind(("127.0.0.1", 0))
         nowhere = f"127.0.0.1:{nobody.getsockname()[1]}"
         good = pool.node("")

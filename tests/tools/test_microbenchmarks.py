@@ -1,8 +1,8 @@
-"""Micro-benchmarks of keys, match, copy, codec and traces. In a plain run each runs once.
+"""Micro-benchmarks of keys, matches, copies, the codec and traces. By default each runs once.
 
     pytest tests/tools/test_microbenchmarks.py --benchmark-enable
 
-`--benchmark-autosave` and `--benchmark-compare` set two builds beside each other.
+Use `--benchmark-autosave` and `--benchmark-compare` to compare two builds.
 """
 
 import json
@@ -73,7 +73,9 @@ def test_checksum_of_8_mib(benchmark):
 @pytest.mark.benchmark(group="codec")
 @pytest.mark.parametrize("count", [1, BLOCKS])
 def test_lookup_over_a_unix_socket(benchmark, tmp_path, count):
-    """Leased is the richest message. The lookup of one block shows what the round trip costs."""
+    """The `Leased` reply is the most complex message. A one-block lookup gives the
+    round-trip cost.
+    """
 
     def lookup():
         leases = store._native.lookup(keys, 0, False)

@@ -1,4 +1,6 @@
-"""The bytes that `kvstore plan` counts for a model, and what it says where it is unsure."""
+"""Tests how `kvstore plan` computes a model's KV size, and its warnings when the size is
+uncertain.
+"""
 
 import json
 import sys
@@ -15,7 +17,8 @@ from kvstore.sim.model import model_bytes
 
 LLAMA = {"model_type": "llama", "num_hidden_layers": 4, "hidden_size": 256, "dtype": "bfloat16"}
 LLAMA |= {"num_attention_heads": 4, "num_key_value_heads": 2}
-LAYER = 2 * 2 * 64 * 2  # K and V of two heads, at 16 bits
+# One layer takes this many bytes per token, for K and V of two 16-bit heads.
+LAYER = 2 * 2 * 64 * 2
 WINDOW, FULL = "sliding_attention", "full_attention"
 LATENT = {"model_type": "deepseek_v3", "kv_lora_rank": 512, "qk_rope_head_dim": 64}
 SPARSE = LATENT | {"model_type": "deepseek_v32", "index_head_dim": 128}
@@ -39,7 +42,7 @@ def size_of(tmp_path):
 
 
 def planned(folder, lengths, *flags):
-    """The plan for prompts that share nothing, and what is said beside it."""
+    """Runs `kvstore plan` on unrelated prompts. Returns its JSON result and its other output."""
     rows = [{"token_ids": [number] * length} for number, length in enumerate(lengths)]
     (folder / "log.json").write_text(json.dumps(rows))
     words = ["plan", folder / "log.json", "--rate", 1, "--model", folder, "--json", *flags]
@@ -112,7 +115,7 @@ def test_recurrent_layers_keep_a_state_and_no_tokens(size_of, changes, token_byt
 
 
 def test_a_plan_adds_a_snapshot_for_each_prompt_and_says_so(size_of, tmp_path):
-    """vLLM 0.32 saved these bytes through the connector, for the tiny Qwen3-Next."""
+    """The expected size is what vLLM 0.32 saved through the connector for the tiny Qwen3-Next."""
     size_of(DELTA_NET)
     plan, said = planned(tmp_path, [1025, 257, 1000])
     assert plan["token_bytes"] == pytest.approx(1_315_072 / (1024 + 256 + 960), rel=0.01)

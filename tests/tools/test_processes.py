@@ -1,4 +1,4 @@
-"""A replay by several processes over a node: right bytes, one report, nobody left behind."""
+"""Tests a multi-process replay on a node: correct bytes, one report, and no leftover processes."""
 
 import dataclasses
 import io
@@ -56,7 +56,7 @@ def node(tmp_path: Path) -> Iterator[NodeAddress]:
         yield address
 
 
-# ---- figures -------------------------------------------------------------------------------------
+# ---- reported results ----------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -68,7 +68,7 @@ def test_two_clients_read_only_what_was_put() -> None:
     assert len(calls) == len(TRACE)
     assert report.unstored_blocks == {}
     assert report.verified_bytes == report.hit_blocks * 4096
-    assert report.written_bytes == SUMMARY.distinct_blocks * 4096  # a key is stored once
+    assert report.written_bytes == SUMMARY.distinct_blocks * 4096  # Each key is stored only once.
     assert report.blocks_left == SUMMARY.distinct_blocks
     assert report.match.count == report.put.count == len(TRACE)
     assert report.transport == "shm"
@@ -113,7 +113,7 @@ def test_a_recorded_trace_over_a_cluster(trace_dir: Path) -> None:
 def test_four_clients_hit_a_recorded_trace_as_one_does(
     trace_dir: Path, capacity: int, alone: float
 ) -> None:
-    """`alone`: of one client, which `test_replay` checks. No byte is wrong, whoever put it."""
+    """`alone` is a single client's hit ratio, which test_replay.py verifies."""
     rows = list(read_trace(trace_dir / "conversation_trace.jsonl.gz"))
     options = ReplayOptions(block_bytes=4096, clients=4, capacity_blocks=capacity)
     report = replay_by_processes(rows, options)
@@ -136,7 +136,9 @@ def test_a_running_node_is_used_and_left_as_it_was(node: NodeAddress) -> None:
     inner: list[ReplayReport] = []
 
     def another() -> None:
-        """In the same namespace it would read the first one's bytes."""
+        """Runs a second replay, which would read the first one's bytes if they shared a
+        namespace.
+        """
         if not inner:
             other = dataclasses.replace(options, generation=1)
             inner.append(replay_by_processes(TRACE[:50], other, node=node))
@@ -271,10 +273,11 @@ def test_a_node_that_is_gone_ends_a_client(monkeypatch: pytest.MonkeyPatch) -> N
     assert answers[-1] == {"error": {"kind": "NodeUnavailable", "message": "request 0: lost"}}
 
 
-# ---- ends ----------------------------------------------------------------------------------------
+# ---- termination ---------------------------------------------------------------------------------
 
 
-PACED = (TRACE[-1].timestamp_ms - TRACE[0].timestamp_ms) / 1000 / 8  # over in 8 seconds
+# At this speed, the replay takes 8 s.
+PACED = (TRACE[-1].timestamp_ms - TRACE[0].timestamp_ms) / 1000 / 8
 KILLED = [("replay.client", "client"), ("kvstore node", "node")]
 
 
@@ -290,10 +293,10 @@ def test_a_process_that_is_killed_ends_the_replay(victim: str, name: str) -> Non
             os.kill(pids[0], signal.SIGKILL)
 
     expected = f"the {name}.* ended early \\(SIGKILL\\)"
-    if name == "node":  # a client may see it first
+    if name == "node":  # A client may notice the node's death first.
         expected += "|client .*: request"
     with pytest.raises(KvstoreError, match=expected):
-        # Paced, so that no client has done all its work before it is killed.
+        # Pace the replay, so that no client finishes before the kill.
         replay_by_processes(TRACE, ReplayOptions(clients=2, speed=PACED), progress=kill)
     assert 5 <= calls < len(TRACE)
 
@@ -311,7 +314,7 @@ def test_a_node_that_does_not_start_says_why() -> None:
 
 @contextmanager
 def command(folder: Path, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
-    """A replay by two clients, each of which waits for hours after its first request at most."""
+    """Starts a two-client replay that idles for hours after the trace's first two requests."""
     path = folder / "slow.jsonl"
     times_ms = [0, 0, *([10**7] * (len(TRACE) - 2))]
     rows = zip(TRACE, times_ms, strict=True)
@@ -321,7 +324,8 @@ def command(folder: Path, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
         [sys.executable, "-m", "kvstore", *asked],
         stderr=subprocess.PIPE,
         text=True,
-        env={**os.environ, "TMPDIR": str(folder)},  # a killed one leaves its folder
+        # A killed replay leaves its temporary folder behind.
+        env={**os.environ, "TMPDIR": str(folder)},
     ) as process:
         wait_for(lambda: len(children(process.pid)) == (2 if arguments else 3))
         yield process

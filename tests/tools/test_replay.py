@@ -1,4 +1,4 @@
-"""A trace through a real store, held against a small model of LRU that knows nothing of it."""
+"""Compares a trace replay on a real store with an independent model of LRU."""
 
 import os
 from collections import OrderedDict
@@ -43,10 +43,11 @@ def chain(timestamp_ms: int, *ids: int, last_tokens: int = BLOCK_TOKENS) -> Requ
 
 
 def lru_model(requests: Sequence[Request], capacity_blocks: int) -> tuple[int, int, int]:
-    """Hit blocks, hit tokens and evictions of one LRU list, least recent first."""
+    """Returns the hit blocks, hit tokens and evictions of a plain LRU cache."""
     held: OrderedDict[int, None] = OrderedDict()
     hit_blocks = hit_tokens = evictions = 0
-    for request in [*requests, Request(0, 0, 0, ())]:  # the last one only evicts
+    # The empty last request triggers the final evictions.
+    for request in [*requests, Request(0, 0, 0, ())]:
         while len(held) > capacity_blocks:
             held.popitem(last=False)
             evictions += 1
@@ -104,7 +105,8 @@ def test_with_an_ssd_little_memory_hits_like_much(nodes: int, tmp_path: Path) ->
     report = replay(TRACE, options) if nodes == 1 else replay_by_processes(TRACE, options)
     assert report.ok
     assert report.block_hit_ratio == pytest.approx(SUMMARY.hit_ratio_max, abs=0.01)
-    assert report.ssd_blocks > 100 or nodes > 1  # a cluster's index may come too late for this
+    # In a cluster, the master's index may lag too much to report these hits as SSD hits.
+    assert report.ssd_blocks > 100 or nodes > 1
     assert list((tmp_path / "ssd").iterdir()) == []
 
 
@@ -155,11 +157,13 @@ def test_recorded_traces_hit_as_their_authors_lru(
     assert report.blocks_left == (capacity_blocks or report.distinct_blocks)
 
 
-# ---- a store that lies ---------------------------------------------------------------------------
+# ---- a faulty store ------------------------------------------------------------------------------
 
 
 class LyingStore:
-    """A real store whose hits are read by `read(hit, out)`; remembers that it was closed."""
+    """Wraps a real store, replaces its reads with `read(hit, out)`, and records when it is
+    closed.
+    """
 
     def __init__(self, read: Callable[[Any, Uint8Array], Any]) -> None:
         self.read = read
@@ -202,7 +206,7 @@ class LyingMatch:
 
 
 def damage_bytes(*places: tuple[int, int]) -> Callable[[Any, Uint8Array], Any]:
-    """A read after which (block, offset) holds another byte."""
+    """Returns a read function that corrupts the byte at each (block, offset)."""
 
     def read(hit: Any, out: Uint8Array) -> Any:
         result = hit.read(out)
@@ -229,7 +233,7 @@ def test_wrong_bytes_are_counted_and_named() -> None:
 
 
 def test_a_read_that_fills_nothing_is_wrong_bytes() -> None:
-    # The target still holds the very bytes that were put from it, so it must not be left alone.
+    # The replay must scrub its buffer before a read, as it still holds the bytes of the put.
     requests = [chain(0, 1, 2), chain(1, 1, 2)]
     lying = LyingStore(lambda hit, out: hit.read(np.empty_like(out)))
     report = replay(requests, ReplayOptions(), open_store=lying.open)
@@ -300,7 +304,7 @@ def test_evictions_that_leave_a_child_behind_are_counted() -> None:
 
 def test_a_store_that_evicts_heads_first_is_seen() -> None:
     class HeadsFirst(LyingStore):
-        """Takes a chain apart from its head, as no store should."""
+        """A faulty store that evicts a chain's prefix before its suffix."""
 
         def evicted(self) -> list[bytes]:
             held = [each.key for each in self.store.list() if each.key in self.order]
@@ -319,7 +323,7 @@ def test_a_store_that_evicts_heads_first_is_seen() -> None:
     assert report.orphaned == 2
 
 
-# ---- plans ---------------------------------------------------------------------------------------
+# ---- progress, pool sizing and the assignment of requests to clients -----------------------------
 
 
 def test_progress_is_called_once_a_request() -> None:
@@ -349,7 +353,7 @@ def test_chats_stay_with_one_client_in_order_and_work_is_spread() -> None:
     load = [sum(len(TRACE[index].hash_ids) for index in each) for each in dealt]
     assert max(load) < 2 * min(load)
 
-    # Two chats behind one shared block 0, turn by turn; a partial last block is overtaken.
+    # Two chats share block 0, and each turn replaces the previous turn's partial last block.
     rows = [
         chain(0, 0, 1, 2, last_tokens=9),
         chain(1, 0, 3, 4),

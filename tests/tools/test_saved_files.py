@@ -1,5 +1,6 @@
-"""Files as people, shells and spreadsheets save them give the result of the clean file, and what is
-ambiguous or broken is named by line, column and cause.
+"""Tests that files saved by editors, shells and spreadsheets parse like their clean versions.
+
+An ambiguous or broken file must be reported with its line, column and cause.
 """
 
 import gzip
@@ -174,7 +175,7 @@ def test_a_broken_trace_is_named_by_line_and_cause(tmp_path, text, words):
 
 
 def node_with(path):
-    """The result of `kvstore node --config`, and the options that it would run with."""
+    """Returns the result of `kvstore node --config`, and the options that it would run with."""
     with mock.patch("kvstore.cli.node.run_node", return_value=0) as run:
         done = CliRunner().invoke(app, ["node", "--config", str(path)], env={"COLUMNS": "300"})
     return done, run.call_args and run.call_args.args[0]

@@ -1,4 +1,4 @@
-"""Traces as files, made traces, and payloads that prove themselves. No store is involved."""
+"""Tests trace files, synthetic traces and self-verifying payloads, without a store."""
 
 import gzip
 import json
@@ -34,7 +34,7 @@ def row_without(name: str) -> bytes:
     return json.dumps({key: value for key, value in ROW.items() if key != name}).encode() + b"\n"
 
 
-# ---- made traces ---------------------------------------------------------------------------------
+# ---- synthetic traces ----------------------------------------------------------------------------
 
 
 def test_the_same_seed_writes_the_same_bytes_in_any_process(tmp_path: Path) -> None:
@@ -46,7 +46,7 @@ def test_the_same_seed_writes_the_same_bytes_in_any_process(tmp_path: Path) -> N
     )
     subprocess.run([sys.executable, "-c", code, str(there)], check=True)
     assert here.read_bytes() == there.read_bytes()
-    assert here.read_bytes()[4:8] == bytes(4)  # gzip's time stamp
+    assert here.read_bytes()[4:8] == bytes(4)  # These bytes are the gzip header's timestamp.
     assert make_trace(3, 150) != make_trace(4, 150)
 
 
@@ -90,7 +90,8 @@ def test_made_arrivals_are_a_poisson_process() -> None:
     gaps_ms = np.diff(stamps_ms)
     assert stamps_ms[0] == 0
     assert np.mean(gaps_ms) == pytest.approx(500, rel=0.05)
-    assert np.std(gaps_ms) == pytest.approx(np.mean(gaps_ms), rel=0.05)  # exponential gaps
+    # For exponentially distributed gaps, the standard deviation equals the mean.
+    assert np.std(gaps_ms) == pytest.approx(np.mean(gaps_ms), rel=0.05)
 
 
 def test_default_workload_reuses_about_half_of_its_blocks() -> None:
@@ -206,7 +207,8 @@ def test_a_failed_write_leaves_nothing(tmp_path: Path) -> None:
 
 # ---- payloads ------------------------------------------------------------------------------------
 
-SIZES = [8, 9, 15, 1000, 4096, 65536 + 13, (1 << 20) + 8]  # about the pieces of 64 KiB, and tails
+# The sizes cover partial words, and lengths below and above the 64 KiB chunk size.
+SIZES = [8, 9, 15, 1000, 4096, 65536 + 13, (1 << 20) + 8]
 
 
 @pytest.mark.parametrize("block_bytes", [1, 7, *SIZES])
@@ -250,7 +252,7 @@ def test_a_zero_fill_shows_at_either_end(block_bytes: int) -> None:
 
 @pytest.mark.parametrize("block_bytes", SIZES)
 def test_a_truncation_shows(block_bytes: int) -> None:
-    # The front of a longer block is not the payload of a shorter one.
+    # A prefix of a longer payload must not pass as a shorter payload.
     longer = make_payload([3], block_bytes + 8)
     assert check_payload(longer[:, :block_bytes], [3]).tolist() == [0]
     with pytest.raises(InvalidArgument, match="2 blocks for 3 ids"):

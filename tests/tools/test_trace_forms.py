@@ -1,4 +1,4 @@
-"""One traffic in every form of trace and log gives the same requests."""
+"""Tests that the same traffic yields the same requests in every trace and log format."""
 
 import csv
 import gzip
@@ -21,13 +21,13 @@ from kvstore.replay.trace import rows as file_rows
 from kvstore.replay.trace.reader import TraceOptions, load_trace
 from kvstore.replay.workload import summarize, write_trace
 
-# A prompt, another that shares its first block, and the next turn of the first.
+# The second request shares one block with the first, and the third continues the first.
 TRAFFIC = [
     Request(0, 40, 0, (0, 1, 2), 16),
     Request(1500, 32, 0, (0, 3), 16),
     Request(60_000, 70, 0, (0, 1, 4, 5, 6), 16),
 ]
-UNIX_S = 1_767_225_600  # when 2026 began
+UNIX_S = 1_767_225_600  # This Unix time is the start of 2026.
 SECRET = "my password is swordfish"
 
 
@@ -49,7 +49,7 @@ def tokens(request):
 
 
 def text(request):
-    """Each token is four bytes, and a word."""
+    """Returns the request's prompt as text, with one four-byte word per token."""
     return "".join(f"w{token:02} " for token in tokens(request))
 
 
@@ -141,7 +141,7 @@ def lines(rows):
 
 
 def table(rows, separator):
-    """With semicolons it has decimal commas, as such spreadsheets write them."""
+    """Formats rows as CSV. A semicolon separator implies decimal commas, as in spreadsheets."""
 
     def cell(value):
         if isinstance(value, float):
@@ -177,7 +177,8 @@ def load(tmp_path):
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_requests_however_it_is_saved(load, form, monkeypatch):
-    monkeypatch.setattr(file_rows, "CHUNK_CHARS", 7)  # Rows then span several reads.
+    # Tiny chunks make each row span several reads.
+    monkeypatch.setattr(file_rows, "CHUNK_CHARS", 7)
     for way, save in SAVED.items():
         requests = load(save(FORMS[form])).requests
         start = requests[0].timestamp_ms
