@@ -1,4 +1,4 @@
-"""However an await or an interrupted wait ends, the memory is then the caller's again."""
+"""Tests that the caller gets its buffers back, however an await or an interrupted wait ends."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ import kvstore
 from kvstore import Status
 
 HOUR_S, COUNT = 3600, 4
-TRANSFERS = 5  # more than there are workers, so some are still queued
+TRANSFERS = 5  # There are more transfers than worker threads, so some stay queued.
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +29,7 @@ def node(tmp_path_factory):
 
 @pytest.fixture(params=["get", "put"])
 def stalled(request, node):
-    """Transfers that a frozen link keeps open, as long as nobody cancels them."""
+    """Provides transfers that stay pending on a frozen link until they are cancelled."""
     with (
         Relay(node.address) as relay,
         kvstore.connect(relay.address, ANY, transport="tcp", timeout_s=HOUR_S) as store,

@@ -1,4 +1,4 @@
-"""`exists_async` of the core: a scheduler's lookup of keys that form no chain."""
+"""Tests the core's `exists_async`, which schedulers use to look up keys that are not a chain."""
 
 from pathlib import Path
 
@@ -77,7 +77,8 @@ def test_a_cluster_answers_with_its_master_or_without(tmp_path: Path):
         before = _core.nodes_at(master.address, b"", 10**10)[1]
         assert held(store, keys) == EVERY_OTHER
         after = _core.nodes_at(master.address, b"", 10**10)[1]
-        assert after["requested"] == before["requested"]  # It does not spoil the hit ratio.
+        # An existence check does not affect the hit ratio.
+        assert after["requested"] == before["requested"]
         master.kill()
         assert held(store, keys) == EVERY_OTHER
         assert store.get(["b"], np.empty((1, 4096), np.uint8)).ok

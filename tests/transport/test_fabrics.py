@@ -1,6 +1,6 @@
-"""Paths keep to their NICs in the kinds of routing that GPU clusters have (fabric.py).
+"""Tests that each path uses its own NIC under the routing setups of GPU clusters (fabric.py).
 
-Each test runs as a program in a network of its own: `python test_fabrics.py NAME FOLDER`.
+Each test runs as a program in its own network namespace: `python test_fabrics.py NAME FOLDER`.
 """
 
 import ctypes
@@ -39,7 +39,7 @@ def nics_in_use(fabric, store):
 
 
 def drop_capabilities():
-    """This thread, and those that it starts, go on as a user who is not root."""
+    """Drops root's capabilities for this thread and the threads that it starts."""
     header, none = (ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)()
     assert ctypes.CDLL(None).capset(header, none) == 0
 
@@ -67,7 +67,7 @@ def a_link_that_was_down_carries_blocks_again(fabric):
     fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2", dram=32 * MIB)
     for n in range(4):
         fabric.limit(n, 800)
-    # In one subnet NIC 0 is the kernel's choice, which it does not make again.
+    # In a flat subnet, fail NIC 0, because the kernel keeps routing through it.
     lost = 0 if fabric.routing == "flat" else 2
     first, options = fabric.addresses()[1], {"nics": f"near1,near{lost}"}
     with timing(nic_choice=0.5):
@@ -131,7 +131,8 @@ def a_dead_node_is_known_at_once_although_its_first_link_is_down(fabric):
     node = fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
     store = connected(fabric, fabric.addresses()[1])
     run("ip link set far1 down", far=True)
-    until(lambda: round_trip(store, 1) or states(store).count("down") == 2, 30)  # with its spare
+    # Both the link's path and its spare path go down.
+    until(lambda: round_trip(store, 1) or states(store).count("down") == 2, 30)
     node.kill()
     assert set(store.get(keys_of(store, 1), bytes_of(1).copy())) == {kvstore.Status.UNAVAILABLE}
 
@@ -196,7 +197,7 @@ def the_log_and_doctor_name_shared_and_unused_nics(fabric):
 
 def a_path_with_a_wrong_mtu_never_carries_a_call(fabric):
     node = fabric.node(listen=["0.0.0.0:7400"], advertise="far1,far2,far3", dram=32 * MIB)
-    # Small packets pass. Large ones are lost: towards the node on link 2, and from it on link 3.
+    # Drop only large packets, towards the node on link 2 and from the node on link 3.
     for end, n in (("near", 2), ("far", 3)):
         run(f"tc qdisc add dev {end}{n} root tbf rate 1gbit burst 1000 limit 1m", far=end == "far")
     store = connected(fabric, fabric.addresses()[3])

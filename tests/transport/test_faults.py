@@ -1,5 +1,6 @@
-"""Processes that die or stop at any step: nothing is left of the dead, nothing taken from the
-stopped.
+"""Kills or pauses a process at each protocol step.
+
+A dead client's resources must all be freed, and a paused client must keep its own.
 """
 
 import os
@@ -21,8 +22,8 @@ from kvstore.types import Status
 
 OK = int(Status.OK)
 LENGTH = 3 * MIB + 5
-POOL = 12 * MIB  # of tests that fill it
-LARGE = 8 * MIB  # more than what sockets hold on the way
+POOL = 12 * MIB  # Tests that fill the pool use this size.
+LARGE = 8 * MIB  # This size exceeds the socket buffers.
 TRANSPORTS = ["tcp", "shm"]
 GONE = ("Ended", "BrokenPipeError", "ConnectionResetError")
 
@@ -35,7 +36,7 @@ def one_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
 
 @pytest.fixture
 def node(one_node: SmallNode) -> Iterator[SmallNode]:
-    """The same for all, without blocks."""
+    """Yields the shared node, and clears it after each test."""
     yield one_node
     with raw.Client(one_node.tcp, TOKEN) as client:
         client.line.ask("Clear", "Cleared", to=0)
@@ -44,7 +45,7 @@ def node(one_node: SmallNode) -> Iterator[SmallNode]:
 
 @contextmanager
 def others_work(node: SmallNode, prefix: str) -> Iterator[None]:
-    """Clients of both kinds put and get before, around and after."""
+    """Checks that a TCP client and a shared-memory client keep working across the `with` block."""
     stores = [node.connect("tcp"), node.connect("shm")]
 
     def put_and_get(name: str) -> None:
@@ -96,7 +97,7 @@ def test_nothing_is_left_of_a_put_whose_client_is_killed(
         node.assert_idle()
     with raw.Client(node.tcp, TOKEN) as reader:
         held = reader.lookup([raw.key(1), raw.key(2)])
-        # Sent is not served: a commit may be read before the death is seen, or not at all.
+        # The node may or may not process the commit before it notices the client's death.
         assert len(held.blocks) in ([0, 2] if last == "commit_half" else [0])
         for item in range(len(held.blocks)):
             assert is_block(reader.read(held, item), item + 1)
@@ -116,7 +117,8 @@ def test_nothing_is_left_of_a_get_whose_client_is_killed(
         for step in after(GET[transport], last):
             client.ask(*step)
         usage = node.usage()
-        in_the_middle = 1 if last == "get_begin" else 0  # the node's own lease, while it sends
+        # The node holds an extra lease while it sends a block.
+        in_the_middle = 1 if last == "get_begin" else 0
         expected = 0 if last == "hello" else 1 + in_the_middle
         assert usage["leased_blocks"] == expected
         assert usage["view_bytes"] == (LARGE if last == "view" else 0)
@@ -144,7 +146,7 @@ def test_nothing_is_left_of_a_client_killed_while_it_waits_for_room(node: SmallN
 
 
 def fill_often(node: SmallNode, transport: str, length: int = MIB) -> None:
-    """Twice the pool by another client; what it gets back is what it put."""
+    """Puts twice the pool's capacity from another client, and verifies what it reads back."""
     count = 2 * node.options["dram_bytes"] // length
     with node.connect(transport) as store:
         hits = 0
@@ -170,7 +172,8 @@ def test_the_grant_of_a_stopped_client_is_its_own(
         for step in after(PUT, last):
             client.ask(*step)
         client.pause()
-        wait_for(lambda: node.usage()["stuck_bytes"] == 2 * LENGTH)  # overdue, and counted
+        # The expired grants are counted as stuck bytes.
+        wait_for(lambda: node.usage()["stuck_bytes"] == 2 * LENGTH)
         fill_often(node, transport)
         assert node.usage()["granted_blocks"] == 2
         client.resume()
@@ -207,7 +210,7 @@ def test_the_copying_lease_of_a_stopped_client_lapses_and_it_sees_that(tmp_path:
         for step in [*PUT, ("commit_rest",), ("lookup", [1, 2]), ("read_begin",)]:
             client.ask(*step)
         client.pause()
-        with raw.Client(node.tcp, TOKEN) as other:  # who needs all of the memory
+        with raw.Client(node.tcp, TOKEN) as other:  # Another client now needs the whole pool.
             whole = [raw.key("whole")], [node.options["dram_bytes"]]
             assert other.reserve(*whole, wait_ns=20 * 10**9).statuses == [OK]
         client.resume()
@@ -234,7 +237,7 @@ def test_a_writer_that_stops_loses_its_connection_and_what_had_not_come(tmp_path
         node.assert_idle()
         with raw.Client(node.tcp, TOKEN) as reader:
             assert len(reader.lookup([raw.key(2)]).blocks) == 0
-            held = reader.lookup([raw.key(1)])  # all of it had come
+            held = reader.lookup([raw.key(1)])  # Block 1 had arrived in full.
             assert all(is_block(reader.read(held), 1) for _ in held.blocks)
 
 
@@ -276,13 +279,13 @@ def test_overdue_grants_are_bounded_per_session(tmp_path: Path) -> None:
 
 @contextmanager
 def forked(client: RawClient) -> Iterator[None]:
-    """A child of the client that holds copies of all its descriptors; the client is dead then."""
+    """Forks the client and kills the parent, leaving a child that holds all its descriptors."""
     pid = client.ask("fork")
     try:
         client.kill()
         os.kill(pid, 0)
         yield
-        os.kill(pid, 0)  # it has been there all the time
+        os.kill(pid, 0)  # Check that the child stayed alive throughout.
     finally:
         os.kill(pid, signal.SIGKILL)
 
@@ -379,7 +382,9 @@ def test_a_session_over_tcp_ends_with_its_control_connection(node: SmallNode) ->
 
 
 def test_what_is_granted_while_the_control_connection_ends_is_kept(node: SmallNode) -> None:
-    """If a reservation beside the session's end is answered, its memory is the client's."""
+    """If a reservation that races with the session's end is granted, the client keeps the
+    memory.
+    """
     answered = 0
     for attempt in range(100):
         with raw.Client(node.unix, TOKEN, shm=True) as client:
@@ -405,7 +410,7 @@ def test_what_is_granted_while_the_control_connection_ends_is_kept(node: SmallNo
 
 
 def silent(store: kvstore.Store) -> None:
-    """Every kind of call of a store whose node is not there."""
+    """Asserts that every kind of call reports the node as unavailable."""
     got = bytearray(10)
     assert store.match_prefix(["x"]).by_node == {}
     assert store.get(["x"], [got])[0] is Status.UNAVAILABLE
@@ -442,7 +447,7 @@ def test_a_node_killed_at_each_step_and_reborn(tmp_path: Path, transport: str) -
             with pytest.raises((TimeoutError, kvstore.NodeUnavailable)):
                 writing.part(0, block(4, MIB)[None])
             read = bytearray(LENGTH)
-            if transport == "shm":  # what it maps is the dead node's memory: nobody reuses it
+            if transport == "shm":  # The dead node's pool is still mapped, and is not reused.
                 assert hit.read([read]).ok
                 assert is_block(read, 5)
             else:

@@ -1,4 +1,4 @@
-"""A node freezes or dies: what a client holds goes back, and nobody waits long for that."""
+"""Tests that a client promptly releases its resources when a node freezes or dies."""
 
 import contextlib
 import os
@@ -14,7 +14,7 @@ import kvstore
 
 
 def connect(node: NodeProcess, transport: str) -> kvstore.Store:
-    """It holds "a". Its matches have their usual short time, other calls a long one."""
+    """Connects and puts the block "a". All calls except matches get a long timeout."""
     store = kvstore.connect(node.address, ANY, transport=transport, timeout_s=CALL_TIMEOUT_S)
     assert store.put(["a"], [b"x"]).ok
     return store
@@ -70,10 +70,11 @@ def test_a_match_does_not_wait_behind_puts_that_hang(transport: str, tmp_path: P
 
 
 def memory_files() -> set[int]:
-    """Those that this process has open, by inode."""
+    """Returns the inodes of the memfds that this process has open."""
     found = set()
     for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+        # The descriptor may have been closed meanwhile.
+        with contextlib.suppress(FileNotFoundError):
             if "memfd:" in os.readlink(link):
                 found.add(link.stat().st_ino)
     return found
@@ -104,7 +105,7 @@ def test_a_put_ends_at_its_deadline_if_the_node_freezes_before_the_commit(tmp_pa
         connected(node, ANY, transport="shm") as store,
     ):
         assert store.settle(30)
-        for _ in range(50):  # until the freeze falls into the copy
+        for _ in range(50):  # Retry until the node freezes during the copy.
             put = store.put_async(names(200), [bytes(MIB)] * 200, timeout=SHORT_S)
             while not put.done() and store.usage().granted_blocks == 0:
                 pass

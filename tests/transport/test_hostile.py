@@ -1,4 +1,4 @@
-"""What anybody who reaches a node's sockets may send: it refuses, keeps nothing, and serves on."""
+"""Tests that a node rejects malformed or unauthorised input, leaks nothing, and keeps serving."""
 
 import os
 import random
@@ -20,7 +20,8 @@ from told import wait_for
 import kvstore
 
 HELLO_NS = STALL_NS = 400_000_000
-SOON_S = 2.0  # the deadline, the 250 ms in which the node looks, and a slow machine
+# This bound covers the timeout, the node's 250 ms polling interval, and a slow machine.
+SOON_S = 2.0
 SEED = 20241129
 KINDS = ["tcp", "unix"]
 
@@ -34,8 +35,8 @@ def one_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
 
 @pytest.fixture
 def node(one_node: SmallNode) -> Iterator[SmallNode]:
-    """The same for all. After each test a good client is served, nobody else is connected, and
-    memory and descriptors are what they were.
+    """Yields the shared node, then checks that it serves and leaked no connections, memory
+    or files.
     """
     with one_node.connect("tcp") as good:
         serves(good)
@@ -69,17 +70,17 @@ def refusal(line: Line) -> Refused:
 
 
 def known(address: str) -> Line:
-    """A connection with its hello behind it."""
+    """Returns a connection that has completed the handshake."""
     line = Line(address)
     line.greet(TOKEN)
     return line
 
 
-# ---- proofs --------------------------------------------------------------------------------------
+# ---- authentication ------------------------------------------------------------------------------
 
 
 def begin(line: Line, **changed: object) -> tuple[bytes, bytes]:
-    """Hello and challenge, as bodies."""
+    """Starts a handshake, and returns the bodies of the Hello and the Challenge."""
     hello = raw.encode("Hello", **raw.hello_fields(**changed))
     line.socket.sendall(raw.frame("Hello", hello))
     return hello, line.receive("Challenge").body
@@ -179,7 +180,7 @@ def test_the_highest_version_of_both_is_spoken(address: str) -> None:
             assert raw.decode("Challenge", challenge).version == spoken
 
 
-# ---- bytes that are no messages ------------------------------------------------------------------
+# ---- malformed messages --------------------------------------------------------------------------
 
 
 def test_random_bytes_end_the_connection(address: str) -> None:
@@ -190,7 +191,7 @@ def test_random_bytes_end_the_connection(address: str) -> None:
         if attempt % 3 == 0:
             data = b"KVS1" + data
         line = known(address) if attempt % 2 else Line(address)
-        with line, suppress(OSError):  # it has ended before
+        with line, suppress(OSError):  # The node may already have closed the connection.
             line.socket.sendall(data)
             line.socket.shutdown(socket.SHUT_WR)
             while line.socket.recv(65536):
@@ -244,7 +245,7 @@ def test_only_a_hello_comes_first_and_only_requests_later(address: str, name: st
         assert refusal(line).why is Why.PROTOCOL
 
 
-# One of each message a client may send, all lists filled.
+# These values build one example of each client message, with no empty lists.
 KEYS = [raw.key("a"), raw.key("b")]
 RESERVE = raw.reserve_fields(KEYS, [5, 6], attempt=(1, 2), texts=[b"a", b"b"])
 SUMS = [{"parts": [1]}, {"parts": [2, 3]}]
@@ -271,7 +272,7 @@ REQUESTS = {
 
 
 def count_offsets(name: str, body: bytes) -> list[int]:
-    """Where in a body the counts of its lists and texts stand."""
+    """Returns the offsets of the list and string length fields in a message body."""
     found: list[int] = []
 
     class Noting(raw.Reader):
@@ -318,7 +319,7 @@ def test_a_body_cut_at_any_byte_is_refused(address: str, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["Hello", "Put", "Write", "Commit", "Lookup", "Get"])
 def test_a_client_may_end_at_any_byte(address: str, name: str, node: SmallNode) -> None:
-    """With the payload, and with what it was granted before."""
+    """The client may disconnect within the payload too, and while it holds a grant."""
     payload = {"Put": b"12345678901", "Write": b"12345678901"}.get(name, b"")
     for length in range(1000):
         line = Line(address) if name == "Hello" else known(address)
@@ -334,14 +335,14 @@ def test_a_client_may_end_at_any_byte(address: str, name: str, node: SmallNode) 
     else:
         pytest.fail("the message is longer than was tried")
     node.assert_idle()
-    wait_for(lambda: node.usage()["slots"] <= 1)  # the good client's
+    wait_for(lambda: node.usage()["slots"] <= 1)  # Only the well-behaved client's block may remain.
 
 
-# ---- slow ----------------------------------------------------------------------------------------
+# ---- slow clients --------------------------------------------------------------------------------
 
 
 def drip(line: Line, data: bytes, pause_s: float = 0.02) -> float:
-    """A byte at a time until the node closes; how long that took, in seconds."""
+    """Sends one byte at a time until the node closes the connection. Returns the seconds taken."""
     began = time.monotonic()
     line.socket.settimeout(pause_s)
     for byte in data:
@@ -367,7 +368,7 @@ def test_a_slow_hello_is_cut_off(address: str, node: SmallNode) -> None:
     with Line(address) as line:
         begin(line)
         assert_within(drip(line, raw.frame("Proof", bytes(32)), 0.05), SOON_S)
-    for sent in (0, 1, 47, 48, 100):  # and then nothing more
+    for sent in (0, 1, 47, 48, 100):  # The client sends this many bytes and then stalls.
         with Line(address) as line:
             line.socket.sendall(hello[:sent])
             began = time.monotonic()
@@ -405,7 +406,7 @@ def test_a_quiet_client_is_no_slow_one(address: str, node: SmallNode) -> None:
         assert line.ask("Exists", "Held", keys=KEYS).held == [0, 0]
 
 
-# ---- what a client is passed ---------------------------------------------------------------------
+# ---- descriptors passed to a client --------------------------------------------------------------
 
 
 def test_shared_memory_lets_nobody_change_headers_or_sizes(node: SmallNode, tmp_path: Path) -> None:

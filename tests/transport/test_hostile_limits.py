@@ -1,5 +1,6 @@
-"""Too many connections, too few descriptors, too little memory, places that are taken, and a wall
-clock that goes backwards: a node refuses, recovers, and depends on none of it.
+"""Tests that a node copes with exhausted resources and a wall clock that runs backwards.
+
+The resources are connections, file descriptors, memory and listening addresses.
 """
 
 import itertools
@@ -37,9 +38,7 @@ def raise_limit(wanted: int) -> None:
 
 @contextmanager
 def working(store: kvstore.Store) -> Iterator[list[float]]:
-    """A good client that puts and gets all the time; how long each pair took, in seconds. It has
-    its connections already.
-    """
+    """Runs puts and gets on an already connected client. Yields each pair's duration in seconds."""
     assert store.put(["before"], [b"all"]).ok
     stop = threading.Event()
     took: list[float] = []
@@ -104,7 +103,7 @@ def test_a_thousand_connections_and_a_good_client(tmp_path: Path, kind: str) -> 
             assert node.ask("counts")["sessions"] >= 333
         wait_for(lambda: node.ask("counts")["connections"] <= 3)
         wait_for(lambda: node.descriptors() <= descriptors)
-        assert node.rss_anon() <= memory + 4 * MIB  # as far as malloc gives it back
+        assert node.rss_anon() <= memory + 4 * MIB  # The margin covers memory that malloc retains.
         assert node.ask("counts")["sessions"] == 1
 
 
@@ -114,7 +113,7 @@ def test_no_more_connections_than_there_may_be(tmp_path: Path) -> None:
             lines = [stack.enter_context(Line(node.tcp)) for _ in range(30)]
             wait_for(lambda: node.ask("counts")["refused"] >= 18)
             refused = sum(refuses_at_once(line) for line in lines)
-            assert 18 <= refused <= 22  # the good client has a few
+            assert 18 <= refused <= 22  # The well-behaved client uses a few of the connections.
             with pytest.raises((kvstore.NodeRefused, kvstore.NodeUnavailable)):
                 kvstore.connect(node.unix, ANY, token=TOKEN)
         wait_for(lambda: node.ask("counts")["connections"] <= 3)
@@ -124,7 +123,9 @@ def test_no_more_connections_than_there_may_be(tmp_path: Path) -> None:
 
 
 def refuses_at_once(line: Line) -> bool:
-    """By a word of refusal before anything was said, or by the connection's end."""
+    """Returns whether the node refuses or closes the connection before the client sends
+    anything.
+    """
     line.socket.settimeout(0.2)
     try:
         said = line.socket.recv(1 << 12)
@@ -158,7 +159,8 @@ def test_a_guessed_view_nobody_has_heard_of_is_given_back(tmp_path: Path) -> Non
         ]
         assert [each.view for each in leased] == [True, True]
         assert node.usage()["view_bytes"] == 10
-        assert lines[0].ask("Exists", "Held", keys=keys).held == [1]  # so it has heard
+        # A further request shows the node that this client received its view.
+        assert lines[0].ask("Exists", "Held", keys=keys).held == [1]
         for line in lines:
             line.close()
         wait_for(lambda: node.usage()["view_bytes"] == 5)
@@ -172,7 +174,7 @@ def test_a_guessed_view_nobody_has_heard_of_is_given_back(tmp_path: Path) -> Non
 
 @pytest.mark.deadline
 def test_a_flood_of_requests_does_not_keep_others_waiting(tmp_path: Path) -> None:
-    """By a client that never waits for answers, and by requests that have none."""
+    """The flood has requests whose replies are never read, and requests that have no reply."""
     many = 20_000
     complain = raw.frame("Complain", raw.encode("Complain", lease=1, item=0)) * many
     exists = raw.frame("Exists", raw.encode("Exists", keys=KEYS)) * 1000
@@ -185,7 +187,7 @@ def test_a_flood_of_requests_does_not_keep_others_waiting(tmp_path: Path) -> Non
                 while not stop.is_set():
                     line.socket.sendall(data)
                     line.requests += 1
-            except OSError:  # closed, or nobody reads what it is answered
+            except OSError:  # The connection is closed, or blocked by unread replies.
                 return
 
         for line in lines:
@@ -208,7 +210,7 @@ def test_a_flood_of_requests_does_not_keep_others_waiting(tmp_path: Path) -> Non
 
 
 def test_requests_behind_a_large_answer_are_answered(tmp_path: Path) -> None:
-    """Sent together; the node takes turns between connections by bytes moved."""
+    """The requests are pipelined, and a large reply makes the node yield to other connections."""
     length = 8 * MIB
     with small_node(tmp_path) as node, raw.Client(node.unix, TOKEN) as client:
         client.put([raw.key("large")], [block(1, length).tobytes()])
@@ -225,23 +227,25 @@ def test_requests_behind_a_large_answer_are_answered(tmp_path: Path) -> None:
 def test_descriptors_that_are_out_are_no_end(tmp_path: Path) -> None:
     with small_node(tmp_path, limits={"RLIMIT_NOFILE": 48}) as node:
         with node.connect("tcp") as good, working(good) as took:
-            wait_for(lambda: len(took) > 1)  # its connections are open
+            wait_for(lambda: len(took) > 1)  # Wait until the client's connections are open.
             descriptors = node.descriptors()
             with ExitStack() as stack:
                 lines = [stack.enter_context(Line(node.tcp)) for _ in range(60)]
                 wait_for(lambda: node.ask("counts")["refused"] >= 60 - 48 + descriptors)
                 count = 60 - 48 + descriptors
-                refused = filter(refuses_at_once, reversed(lines))  # the first ones got in
+                # Start at the end, because the first connections were accepted.
+                refused = filter(refuses_at_once, reversed(lines))
                 assert len(list(itertools.islice(refused, count))) == count
                 assert node.descriptors() <= 48
             wait_for(lambda: node.descriptors() <= descriptors)
-            with kvstore.connect(node.unix, ANY, token=TOKEN) as late:  # passes descriptors
+            # A shared-memory connection needs the node to pass descriptors.
+            with kvstore.connect(node.unix, ANY, token=TOKEN) as late:
                 assert late.transport == "shm"
                 assert late.put(["late"], [b"served"]).ok
         assert any("descriptors" in fields.get("why", "") for _, _, fields in node.ask("events"))
 
 
-# ---- places --------------------------------------------------------------------------------------
+# ---- listening addresses -------------------------------------------------------------------------
 
 
 def cannot_listen(folder: Path, **options: object) -> str:
@@ -258,7 +262,7 @@ def test_places_that_are_taken_or_none(tmp_path: Path) -> None:
         assert node.tcp in message
         assert "in use" in message
         assert "in use" in cannot_listen(tmp_path / "second", socket=node.unix)
-        with node.connect("shm") as store:  # whose socket it still is
+        with node.connect("shm") as store:  # The socket still belongs to the first node.
             assert store.put(["x"], [b"y"]).ok
     file = tmp_path / "a file"
     file.write_text("precious")
@@ -306,7 +310,7 @@ def test_requests_there_is_no_memory_for_end_their_connections_only(tmp_path: Pa
 
 
 def test_locked_memory_beyond_the_limit_is_an_error_at_the_start(tmp_path: Path) -> None:
-    """For root the limit does not count: it gives up the capability first."""
+    """The node drops its privileges first, because RLIMIT_MEMLOCK does not apply to root."""
     limits = {"RLIMIT_MEMLOCK": MIB}
     options = {"lock_memory": True, "limits": limits, "without_privileges": True}
     with SmallNode(tmp_path, **options) as node:
@@ -322,7 +326,7 @@ CGROUPS = {
 
 @pytest.mark.parametrize("kind", CGROUPS)
 def test_a_pool_beyond_the_cgroup_is_an_error_at_the_start(tmp_path: Path, kind: str) -> None:
-    """Of the group itself or one above; the rest of the machine has room."""
+    """The limit is on the node's cgroup or its parent, while the host has enough memory."""
     own, root, limit, used = CGROUPS[kind]
     for limited in ("a", "a/b"):
         files = {f"{root}{limited}/{limit}": f"{256 * MIB}\n", f"{root}{limited}/{used}": "5\n"}
@@ -378,7 +382,7 @@ time_t time(time_t* out) {
 
 @pytest.fixture(scope="module")
 def shim(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """An environment in which the wall clock runs backwards."""
+    """Returns an environment in which the wall clock runs backwards."""
     compiler = shutil.which("gcc") or shutil.which("cc")
     if compiler is None:
         pytest.skip("no C compiler here")
@@ -398,10 +402,10 @@ def test_a_wall_clock_that_goes_backwards_changes_nothing(
         RawClient(node, "tcp", environment=shim) as client,
     ):
         before, after = node.ask("wall_clock"), node.ask("wall_clock")
-        assert after < before - 5  # the shim is at work
+        assert after < before - 5  # The shim does make the clock run backwards.
         client.ask("connect")
         client.ask("begin", "begun", MIB)
-        wait_for(lambda: node.usage()["stuck_bytes"] == MIB)  # overdue
+        wait_for(lambda: node.usage()["stuck_bytes"] == MIB)  # The grant still expires.
         assert client.ask("finish", 5)
         assert client.ask("put_and_get", "x", 3)
         node.pause()
@@ -411,9 +415,10 @@ def test_a_wall_clock_that_goes_backwards_changes_nothing(
         node.resume()
         began = time.monotonic()
         with Line(node.tcp) as slow:
-            assert slow.at_end()  # the hello's deadline
+            assert slow.at_end()  # The handshake still times out.
         assert time.monotonic() - began > 0.4
-        with raw.Client(node.tcp, TOKEN) as other:  # leases lapse, and puts wait for room
+        # Leases still expire, and puts still wait for room.
+        with raw.Client(node.tcp, TOKEN) as other:
             client.ask("open_hit", "begun")
             whole = [raw.key("whole")], [node.options["dram_bytes"]]
             began = time.monotonic()

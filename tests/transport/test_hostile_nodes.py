@@ -1,4 +1,4 @@
-"""What a client makes of a node that is none, or that lies: it refuses, or fails in typed ways."""
+"""Tests that a client rejects an impostor or a lying node, or fails with typed errors."""
 
 import contextlib
 import ctypes
@@ -30,13 +30,13 @@ def connect(node: FakeNode, transport: str = "auto") -> kvstore.Store:
 
 
 def refused(node: FakeNode, match: str) -> None:
-    """And it has not been given the client's own proof."""
+    """Asserts that the client rejects the node without sending its own proof of the token."""
     with node, pytest.raises(kvstore.NodeRefused, match=match):
         connect(node)
     assert node.heard == ["Hello"]
 
 
-# ---- the hello -----------------------------------------------------------------------------------
+# ---- the handshake -------------------------------------------------------------------------------
 
 
 def test_a_node_that_does_not_know_the_token_gets_no_proof() -> None:
@@ -45,7 +45,7 @@ def test_a_node_that_does_not_know_the_token_gets_no_proof() -> None:
 
 
 def test_a_proof_for_another_hello_is_none() -> None:
-    """Replayed from an earlier connection, with its nonce or with a fresh one."""
+    """The fake node replays a proof from an earlier connection, with the old nonce or a new one."""
     first: list[bytes] = []
 
     def replay(_: bytes, body: bytes) -> bytes:
@@ -80,7 +80,8 @@ def test_a_clients_proof_as_a_nodes_is_none() -> None:
 
 def test_a_version_the_client_does_not_speak_is_refused() -> None:
     def newer(hello: bytes, body: bytes) -> bytes:
-        body = b"\6\0" + body[2:] + bytes(4)  # with no other proofs
+        # Claim wire version 6, and append an empty list of further proofs.
+        body = b"\6\0" + body[2:] + bytes(4)
         return body[:34] + raw.prove(TOKEN, raw.NODE, hello, body) + body[66:]
 
     refused(FakeNode(challenge=newer), "version 6.*1 to 5")
@@ -121,7 +122,7 @@ def test_a_node_that_falls_silent_is_given_up_in_time(begun: int, set_timing) ->
 
 # ---- memory --------------------------------------------------------------------------------------
 
-# conda's Python lacks these names, and memfd_create.
+# conda's Python lacks these constants and os.memfd_create.
 F_ADD_SEALS, F_SEAL_SHRINK, F_SEAL_GROW, MFD_CLOEXEC, MFD_ALLOW_SEALING = 1033, 2, 4, 1, 2
 SEALS = F_SEAL_SHRINK | F_SEAL_GROW
 
@@ -225,11 +226,11 @@ def test_a_block_in_parts_of_no_bytes_is_none(tmp_path: Path, transport: str) ->
         assert store.get(["x"], [bytearray(len(VALUE))])[0] in TYPED
 
 
-# ---- answers -------------------------------------------------------------------------------------
+# ---- replies -------------------------------------------------------------------------------------
 
 
 def exercise(store: kvstore.Store) -> None:
-    """All calls once. What they answer is typed, and bytes are the right ones or none."""
+    """Makes each kind of call, and asserts that it gives a known status and no wrong bytes."""
     got = bytearray(len(VALUE))
     result = store.get(["x"], [got])
     assert result[0] in TYPED
@@ -292,7 +293,7 @@ def mutated(chance: random.Random, answer: Answer) -> Answer:
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + 30))
 def test_answers_that_are_damaged_are_never_more_than_failures(seed: int) -> None:
-    """A part of a block that comes wrong is CORRUPT or the connection is given up: never OK."""
+    """A damaged block must give CORRUPT or a dropped connection, never OK."""
     print(f"seed {seed}")
     chance = random.Random(seed)
 

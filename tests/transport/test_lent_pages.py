@@ -1,4 +1,4 @@
-"""A node sends large blocks straight from its pool, so a socket refers to the slots' pages."""
+"""Tests zero-copy sends, during which a socket still references pages of the node's pool."""
 
 import struct
 from dataclasses import replace
@@ -39,7 +39,7 @@ def as_keys(*keys):
 
 
 def reader(node, tenant=""):
-    """It speaks wire 3, and its kernel takes a whole block that it does not read."""
+    """Opens a wire version 3 connection whose socket can buffer a whole unread block."""
     line = raw.Line(node.path)
     fields = raw.hello_fields(version_min=2, version_max=3, record=SPEC.canonical())
     hello = raw.encode("Hello", **fields) + struct.pack("<II", 0, len(tenant)) + tenant.encode()
@@ -106,7 +106,7 @@ def targets(in_page):
 
 @pytest.mark.parametrize("in_page", [0, 16, 32])
 def test_targets_to_which_the_kernel_copies_pages_slowly_get_copies(node, store, in_page):
-    def sent_from_files():  # The kernel counts sendfile here, and not sendmsg.
+    def sent_from_files():  # The kernel's wchar counter includes sendfile but not sendmsg.
         return int(Path(f"/proc/{node.pid}/io").read_text().split("wchar:")[1].split()[0])
 
     cpu = set(Path("/proc/cpuinfo").read_text().split())

@@ -1,4 +1,6 @@
-"""Background loads and saves: loads go first, progress renews a timeout, held blocks stay put."""
+"""Tests that background loads get priority, progress extends timeouts, and saves skip
+stored blocks.
+"""
 
 import threading
 import time
@@ -79,7 +81,8 @@ def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
             waits_s.append(time.monotonic() - began)
         drained = cache.drain()
         assert not loads[-1].done()
-    assert_within(np.median(waits_s), 0.5)  # A save that nobody waits for pauses for a second.
+    # Without the fence, a save would yield to the loads for a second.
+    assert_within(np.median(waits_s), 0.5)
     assert drained.saved >= {11, 23, 35, 47, 59}
     assert (drained.failed_saves, drained.save_seconds.keys()) == (set(), drained.saved)
     assert drained.saved_bytes == len(drained.saved) * spec.block_bytes
@@ -88,7 +91,7 @@ def test_a_fence_beside_queued_loads_waits_only_for_its_own_save(tmp_path):
 @pytest.mark.deadline
 @pytest.mark.parametrize("direction", ["save", "load"])
 def test_progress_renews_the_timeout_of_long_and_of_queued_transfers(tmp_path, direction):
-    """At this rate 16 MiB take a quarter of the timeout, and all blocks take longer than it."""
+    """At this rate 16 MiB take a quarter of the timeout, and the whole transfer exceeds it."""
     timeout_s, count = 2.0, 80
     keys, source = names(count), blocks(range(count), MIB)
     out = np.zeros_like(source)
@@ -110,7 +113,7 @@ def test_progress_renews_the_timeout_of_long_and_of_queued_transfers(tmp_path, d
             near.clear()
         assert (out == source).all()
 
-        # Each of these takes a round trip of 0.2 s, and two workers need 3 s for all of them.
+        # Each small transfer takes a 0.2 s round trip, so two workers need 3 s in total.
         relay.rate, relay.delay_s = None, 0.1
         small = names(30, "small")
         source = blocks(range(30), 4096)
@@ -194,7 +197,7 @@ def test_a_clients_threads_do_not_grow_with_the_cluster_and_a_save_stays_on_one_
         store = stack.enter_context(kvstore.connect(master.address, ANY, copy_threads=2, **options))
         until(lambda: store.usage().pool_bytes == 7 * 64 * MIB)
         assert store.put(["one"], [block(1, MIB)]).ok
-        # The keeper has four and the copier one. One more watches each pool of this host.
+        # Expect four maintenance threads, one copy thread, and one watcher per local pool.
         assert threads() - before <= 4 + 1 + 7
 
         assert store.settle(60)

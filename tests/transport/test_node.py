@@ -1,4 +1,4 @@
-"""A node in a process of its own: where it listens, what it says, how it ends."""
+"""Tests the node process: its listening addresses, its log and its shutdown."""
 
 import json
 import os
@@ -23,7 +23,7 @@ from kvstore.node.process import _own_folder, make_free
 ANY = kvstore.BlockSpec("any", block_bytes=None)
 
 
-# ---- the unix socket's place ---------------------------------------------------------------------
+# ---- the Unix socket's path ----------------------------------------------------------------------
 
 
 @contextmanager
@@ -71,7 +71,7 @@ def test_sockets_stand_in_a_folder_of_the_user_alone(tmp_path: Path) -> None:
 
 
 def test_a_json_log_takes_a_path(capsys: pytest.CaptureFixture[str]) -> None:
-    """A node names the stale sockets that it removes."""
+    """A node logs the paths of the stale sockets that it removes."""
     Log(sys.stderr, "json").write("info", "removed", {"socket": Path("/a.sock")})
     assert json.loads(capsys.readouterr().err)["socket"] == "/a.sock"
 
@@ -94,7 +94,7 @@ def test_a_log_line_is_logfmt_or_json(capsys: pytest.CaptureFixture[str]) -> Non
     assert got == {**fields, "level": "error", "event": "refused"}
 
 
-# ---- its process ---------------------------------------------------------------------------------
+# ---- the node process ----------------------------------------------------------------------------
 
 COMMAND = [sys.executable, "-m", "kvstore", "node"]
 
@@ -116,7 +116,7 @@ class NodeProcess:
         self.address = self.process.stdout.readline().strip()
 
     def end(self, *signals: signal.Signals) -> tuple[int, list[str]]:
-        """Sends signals; the exit code and the log."""
+        """Sends the signals, waits for the exit, and returns the exit code and the log lines."""
         for number in signals:
             self.process.send_signal(number)
         _, stderr = self.process.communicate(timeout=30)
@@ -138,7 +138,7 @@ FREE = ("--listen", "127.0.0.1:0")
 
 
 def refused(folder: Path, *arguments: object) -> str:
-    """What a node says that does not start."""
+    """Asserts that the node refuses to start, and returns its error message."""
     with node(folder, *arguments) as started:
         code, lines = started.end()
     assert (started.address, code, len(lines)) == ("", 2, 1)
@@ -170,7 +170,7 @@ def test_an_interrupt_and_the_end_of_stdin_stop_it_too(tmp_path: Path) -> None:
     assert code == 0
     assert any("stopping reason=SIGINT" in line for line in lines)
     with node(tmp_path, *FREE, "--stop-on-eof", "--log-format", "json") as started:
-        code, lines = started.end()  # closes its stdin
+        code, lines = started.end()  # With no signals, end() only closes the node's stdin.
     assert code == 0
     events = [json.loads(line) for line in lines]
     assert events[0]["event"] == "listening"
@@ -216,7 +216,8 @@ def test_sockets_of_nodes_that_died_are_removed(tmp_path: Path) -> None:
     with node(tmp_path, *FREE) as first:
         assert not stale.exists()
         with node(tmp_path, *FREE) as second:
-            assert len(list((tmp_path / "kvstore").glob("*.sock"))) == 2  # living ones stay
+            # The sockets of running nodes are not removed.
+            assert len(list((tmp_path / "kvstore").glob("*.sock"))) == 2
             second.end(signal.SIGTERM)
         code, lines = first.end(signal.SIGTERM)
     assert code == 0
@@ -280,7 +281,8 @@ def test_a_second_signal_ends_it_at_once() -> None:
         assert process.stdout.readline() == "there:1\n"
         process.send_signal(signal.SIGTERM)
         assert process.stdout.readline() == "stopping 2000000000\n"
-        while process.poll() is None:  # at first it is taken for an echo
+        # Repeat, because the node ignores a signal that closely follows the first.
+        while process.poll() is None:
             process.send_signal(signal.SIGTERM)
             time.sleep(0.1)
         _, stderr = process.communicate(timeout=30)

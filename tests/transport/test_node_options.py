@@ -1,4 +1,4 @@
-"""What a node and a connection are told: from where, in which order, and what is refused."""
+"""Tests the sources, precedence and validation of node and connection options."""
 
 import os
 from dataclasses import fields
@@ -25,7 +25,7 @@ ANY = kvstore.BlockSpec("any", block_bytes=None)
 def told(
     monkeypatch: pytest.MonkeyPatch, *flags: str, environment: dict[str, str] | None = None
 ) -> NodeOptions | str:
-    """What `kvstore node` is told by flags and environment, or what it says instead of running."""
+    """Returns the options that `kvstore node` parses from flags and environment, or its error."""
     seen: list[NodeOptions] = []
     monkeypatch.setattr("kvstore.cli.node.run_node", lambda options, **_: seen.append(options) or 0)
     result = CliRunner().invoke(app, ["node", *flags], env=environment, terminal_width=500)
@@ -58,7 +58,8 @@ def test_one_address_in_the_file_needs_no_list(
     assert told(monkeypatch, "--config", str(config)) == NodeOptions(listen=("localhost:2",))
 
 
-VALUES: dict[str, tuple[str, str, Any]] = {  # as a variable, as TOML, and what it is
+# Each option maps to (environment variable text, TOML text, parsed value).
+VALUES: dict[str, tuple[str, str, Any]] = {
     "listen": ("[::1]:1 localhost:2", '["[::1]:1", "localhost:2"]', ("[::1]:1", "localhost:2")),
     "socket": ("a b", '"a b"', "a b"),
     "dram": ("4GiB", '"4GiB"', "4GiB"),
@@ -253,7 +254,9 @@ def test_connects_arguments_are_checked(arguments: dict[str, Any], word: str) ->
 
 
 def test_every_option_of_the_core_has_its_name_in_python() -> None:
-    """They are passed by name, so one that was renamed on one side would keep its default."""
+    """Options reach C++ by name, so one renamed on only one side would silently keep its
+    default.
+    """
     both = (NodeOptions(), kvstore.StoreOptions())
     unmatched = {name for name in NODE_DEFAULTS if not any(hasattr(each, name) for each in both)}
     converted = {"lease_ns", "grant_ns", "timeout_ns", "io_uring"}

@@ -1,6 +1,6 @@
-"""A node with several NICs, behind real links that slow down, lose packets and come back.
+"""Tests a node with several NICs, on real links that slow down, lose packets and recover.
 
-Each test runs as a program in a network of its own: `python test_paths.py NAME FOLDER`.
+Each test runs as a program in its own network namespace: `python test_paths.py NAME FOLDER`.
 """
 
 import re
@@ -69,7 +69,8 @@ def test_no_call_fails_while_each_link_in_turn_loses_all_packets(links):
             until(lambda n=n: any(f"by near{n} is down" in each for each in WARNINGS))
             links.restore(n)
             until(lambda: states(store) == ["active"] * LINKS, 30)
-    assert store.unpin(keys_of(store, 0)) == 16  # The session is still the first.
+    # The pins survive, so the session was never replaced.
+    assert store.unpin(keys_of(store, 0)) == 16
     assert node.log().count("session opened") == 1
     assert_nothing_is_held(store)
 
@@ -91,7 +92,7 @@ def test_a_request_takes_effect_once_whether_it_or_its_reply_is_lost(links):
             assert call(store)
             assert store.paths()[1].failures >= 1
             links.restore(1)
-    # The links deliver late what the kernels still had to send. None of it may count.
+    # The restored links now deliver delayed packets, which must have no effect.
     time.sleep(2)
     assert store.list() == []
     assert_nothing_is_held(store)
@@ -122,7 +123,7 @@ def test_bytes_that_come_after_the_commit_and_the_slots_reuse_change_nothing(lin
     node = links.node(dram=8 * MIB)
     store = connected(links, node, nics="near1")
     links.limit(1, 8)
-    cut = threading.Timer(0.5, links.drop, (1,))  # in the middle of the payload
+    cut = threading.Timer(0.5, links.drop, (1,))  # The link drops in the middle of the payload.
     cut.start()
     put(store, 1, 64)
     assert store.paths()[1].failures >= 1
@@ -195,7 +196,7 @@ def test_all_links_fail_and_one_returns_and_then_the_node_restarts(links):
     until(works, 30)
     assert read(store, 1) == 16
     node.restart()
-    until(works, 20)  # TCP's keepalive would take longer.
+    until(works, 20)  # Recovery must be faster than TCP keepalive would allow.
     assert read(store, 1) == 0
 
 

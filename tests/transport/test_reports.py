@@ -1,6 +1,6 @@
-"""Failures that users of other stores have met, as they would happen to a node and its clients.
+"""Reproduces failures that users of other KV stores have reported.
 
-tests/field-reports.md says which; most are tested where they belong, and these are the rest.
+tests/field-reports.md lists them all. This file has those that fit no other test file.
 """
 
 import os
@@ -45,8 +45,8 @@ LOST = {Status.UNAVAILABLE, Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}
 
 
 def test_memory_under_a_slow_read_is_not_reused(nodes: Nodes) -> None:
-    """The link stands still until the lease has lapsed and the pool was filled three times."""
-    size = 24 * MIB  # more than what sockets hold on the way
+    """The link is frozen until the lease has expired and the pool has been refilled three times."""
+    size = 24 * MIB  # This size exceeds the socket buffers.
     node = nodes.take(dram=48 * MIB, lease_s=0.05)
     with (
         Relay(node.address) as relay,
@@ -79,8 +79,8 @@ def stamp(version: int, writer: int) -> "np.typing.NDArray[np.uint64]":
 def test_no_hit_is_older_than_a_clear_by_another_client(nodes: Nodes) -> None:
     node = nodes.take(dram=8 * MIB)
     done = threading.Event()
-    cleared = [0]  # the version after the last clear that has returned
-    hits = [0]  # of that version or a later one
+    cleared = [0]  # Holds the namespace version after the last completed clear.
+    hits = [0]  # Counts the hits, none of which may predate the last clear.
 
     def write(store: kvstore.Store, writer: int) -> None:
         while not done.is_set():
@@ -147,7 +147,7 @@ def test_both_ends_may_stop_at_once(tmp_path: Path) -> None:
 
         def close(store: kvstore.Store, late_s: float, barrier: Any = barrier) -> None:
             barrier.wait(10)
-            time.sleep(late_s)  # at any moment
+            time.sleep(late_s)  # Vary when the close happens.
             store.close()
 
         with ThreadPoolExecutor(len(stores)) as pool:
@@ -191,7 +191,8 @@ def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path)
             assert store.put([f"{number}"], [b"x"], timeout=10).ok
         with node.paused():
             for store in stores:
-                in_time(lambda s=store: s.get(["0"], [bytearray(1)]))  # it finds out
+                # This first call discovers that the node hangs.
+                in_time(lambda s=store: s.get(["0"], [bytearray(1)]))
                 time.sleep(0.1)
                 took = []
                 for _ in range(200):
@@ -208,7 +209,7 @@ def test_a_node_that_hangs_costs_its_first_callers_their_timeout(tmp_path: Path)
 
 
 def shared_mib() -> int:
-    """Memory shared with others that this process has in its page tables."""
+    """Returns this process's resident shared memory in MiB."""
     (line,) = re.findall(r"RssShmem:\s+(\d+) kB", Path("/proc/self/status").read_text())
     return int(line) >> 10
 
@@ -221,20 +222,22 @@ def test_a_node_that_was_restarted_is_not_unmapped_by_who_matches(tmp_path: Path
         NodeProcess(tmp_path, dram=size * MIB) as node,
         kvstore.connect(node.address, ANY, transport="shm") as store,
     ):
-        assert store.put(["first"], [bytes(MIB)]).ok  # It fills the page tables.
+        # The first put makes the client populate its page tables for the pool.
+        assert store.put(["first"], [bytes(MIB)]).ok
         until(lambda: shared_mib() > before + size * 0.9, 60)
         node.restart()
         took = [0.0]
 
         def answered() -> bool:
-            began = time.thread_time()  # its own work, whatever else this machine does
+            began = time.thread_time()  # Thread CPU time is not affected by other load.
             match = store.match_prefix(["a"])
             took.append(time.thread_time() - began)
             return match.by_node != {}
 
         until(answered)
-        assert_within(max(took), 0.03)  # unmapping takes 0.1 s
-        until(lambda: shared_mib() < before + size * 0.1, 60)  # and is not forgotten
+        assert_within(max(took), 0.03)  # Unmapping the pool within a match would take 0.1 s.
+        # The old pool is still unmapped eventually.
+        until(lambda: shared_mib() < before + size * 0.1, 60)
 
 
 @pytest.mark.deadline
@@ -254,7 +257,7 @@ def test_a_match_does_not_wait_for_a_node_that_hangs(transport: str, tmp_path: P
                 with pytest.raises(kvstore.NodeUnavailable):
                     store.exists(["a"])
                 took.append(time.monotonic() - began)
-        assert_within(took[0], CALL_TIMEOUT_S / 4)  # 0.1 s, where nobody else works
+        assert_within(took[0], CALL_TIMEOUT_S / 4)  # The first call takes 0.1 s on an idle machine.
         assert_within(sorted(took)[190], 0.05)
         until(lambda: store.match_prefix(["a"]).blocks == 1)
 
@@ -300,7 +303,7 @@ def test_a_short_deadline_does_not_make_a_node_look_hung(tmp_path: Path) -> None
 
 
 def test_a_timeout_amid_the_keepers_round_does_not_stall_other_calls(tmp_path: Path) -> None:
-    """Calls that time out leave the keeper releases and aborts to send, and make it probe."""
+    """Timed-out calls make the maintenance thread send releases and aborts, and probe the node."""
     with NodeProcess(tmp_path) as node, connected(node, ANY, transport="shm") as store:
         assert store.put(["held"], [b"x"]).ok
 
@@ -436,7 +439,7 @@ def test_what_was_acknowledged_outlives_its_writers_exit(transport: str, nodes: 
 
 
 def listening(pid: int) -> list[str]:
-    """Where that process listens by TCP, as the kernel writes it."""
+    """Returns a process's listening TCP addresses, in the format of /proc/net/tcp."""
     folder = Path(f"/proc/{pid}")
     own = {os.readlink(each) for each in (folder / "fd").iterdir()}
     lines = [
@@ -459,11 +462,11 @@ def test_a_node_listens_where_it_says_and_nowhere_else(tmp_path: Path) -> None:
             assert list(store.match_prefix(["a"]).by_node) == [node.address]
 
 
-# ---- bytes that would run ------------------------------------------------------------------------
+# ---- code injection ------------------------------------------------------------------------------
 
 
 class Touches:
-    """Unpickled, it makes a file."""
+    """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -476,7 +479,7 @@ def test_a_pickle_sent_to_a_node_is_not_loaded(tmp_path: Path) -> None:
     marker = tmp_path / "marker"
     data = pickle.dumps(Touches(marker))
     pickle.loads(data)
-    marker.unlink()  # so it does what it should
+    marker.unlink()  # The file exists, which proves that the pickle works.
     with small_node(tmp_path) as node:
         for address in (node.tcp, node.unix):
             for sent in (data, raw.frame("Hello", data)):
@@ -513,7 +516,8 @@ def test_a_batch_is_a_few_requests(transport: str, tmp_path: Path) -> None:
         given, got = blocks(range(count), size), np.zeros((count, size), np.uint8)
 
         def requests(call: Any) -> int:
-            node.assert_idle()  # a get over shared memory says later that it has read
+            # Wait first, because a shared-memory get releases its lease asynchronously.
+            node.assert_idle()
             before = node.ask("counts")["requests"]
             assert call()
             return int(node.ask("counts")["requests"]) - before

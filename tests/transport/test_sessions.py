@@ -1,4 +1,4 @@
-"""What a client that is gone, or asks for what is not there, leaves behind at a node: nothing."""
+"""Tests that disconnected clients and lookups that miss leak nothing at a node."""
 
 import os
 from pathlib import Path
@@ -51,7 +51,8 @@ def test_tickets_and_empty_leases_count_against_the_same_bound(tmp_path: Path) -
         ask = client.line.ask
         leased = ask("Lookup", "Leased", keys=keys, skip=0, run=False, view=False, wait_ns=0)
         ticket = ask("Ticket", "TicketIs", lease=leased.lease).ticket
-        assert client.lookup(keys).blocks == []  # without this one, one more would fit
+        # This empty lease counts too, or one more ticket would fit.
+        assert client.lookup(keys).blocks == []
         for _ in range((1 << 20) // len(keys) - 2):
             client.line.send("Redeem", ticket=ticket)
             client.line.read(raw.HEADER.unpack(client.line.read(raw.HEADER.size))[3])

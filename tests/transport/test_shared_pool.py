@@ -1,4 +1,6 @@
-"""What a mapped pool costs a client, and what the client does when the node or its socket goes."""
+"""Tests a client's cost of mapping a node's pool, and what happens when the node or socket
+is lost.
+"""
 
 import os
 import re
@@ -42,7 +44,7 @@ def pool_of(node):
 
 
 def mapped_mib(inode):
-    """For each mapping of this pool here, how much of it is in the page tables."""
+    """Returns the resident MiB of each mapping of the pool in this process."""
     found = re.findall(
         rf" {inode} +/memfd:kvstore-data.*?\nRss: +(\d+)",
         Path("/proc/self/smaps").read_text(),
@@ -54,7 +56,7 @@ def mapped_mib(inode):
 def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
     with connect(node) as store:
         assert store.settle()
-        for _ in range(5):  # The keeper has its first round after a tenth of a second.
+        for _ in range(5):  # Keep going past the maintenance thread's first run, at 0.1 s.
             assert not store.exists(["a"])[0]
             time.sleep(0.1)
         assert mapped_mib(pool_of(node)) == [0, 0]
@@ -64,13 +66,16 @@ def test_page_tables_are_those_of_one_mapping_and_none_for_matching(node):
 
 @pytest.mark.deadline
 def test_an_idle_client_unmaps_a_dead_nodes_pool_at_once(node):
-    """Without the liveness word it would wait for the keeper's round, which comes each second."""
+    """The pool's liveness word wakes the client, whose maintenance thread polls only once a
+    second.
+    """
     took = []
     with connect(node) as store:
         while len(took) < 5 and min(took, default=1) > 0.3:
             until(lambda: round_trip(store))
             pool = pool_of(node)
-            until(lambda pool=pool: mapped_mib(pool) == [0, 32])  # This ends a round.
+            # Once the pool is mapped, the maintenance thread has just finished a run.
+            until(lambda pool=pool: mapped_mib(pool) == [0, 32])
             node.kill()
             began = time.monotonic()
             until(lambda pool=pool: not mapped_mib(pool))
@@ -94,7 +99,7 @@ def test_a_closed_hit_does_not_keep_a_dead_nodes_pool(node, viewed):
 def test_a_dead_nodes_pages_are_freed_unless_somebody_may_read_them(node, holder):
     with connect(node) as store, ExitStack() as stack:
         assert round_trip(store)
-        # A dying node that still populates its pool can add a page after the freeing.
+        # Let the pool fill first, or the dying node could add a page after the client frees them.
         until(lambda: mapped_mib(pool_of(node)) == [0, 32])
         if holder == "wire 2":
             stack.enter_context(raw.Line(node.path)).greet(b"", version_max=2, wants_memory=True)
@@ -103,7 +108,8 @@ def test_a_dead_nodes_pages_are_freed_unless_somebody_may_read_them(node, holder
             hit = stack.enter_context(other.match_prefix(["a"]))
         fds = Path(f"/proc/{node.pid}/fd").iterdir()
         [data, *_] = [fd for fd in fds if "kvstore-data" in os.path.realpath(fd)]
-        file = stack.enter_context(data.open("rb"))  # Otherwise the last unmapping would free them.
+        # Keep the pool's file open, or the last munmap would free its pages anyway.
+        file = stack.enter_context(data.open("rb"))
         node.kill()
         if holder in ("nobody", "tcp"):
             until(lambda: os.fstat(file.fileno()).st_blocks == 0)
@@ -151,7 +157,7 @@ def test_a_client_goes_on_over_tcp_if_another_node_has_the_sockets_path(node, tm
     try:
         with connect(node) as store:
             node.kill()
-            # Each process finds another file at this path, as if it were in another container.
+            # This path resolves differently in each process, as it would in separate containers.
             node.path = "/proc/self/cwd/node.sock"
             (tmp_path / "here").mkdir()
             (tmp_path / "here/node.sock").symlink_to(other.path)

@@ -1,6 +1,6 @@
-"""Eight clients on a tiny pool, some of them killed or stopped all the time, two behind a bad line.
+"""A soak test of eight clients on a tiny pool, with constant kills, pauses and two faulty links.
 
-No wrong byte, accounts that agree, and neither memory nor descriptors that grow.
+No byte may be wrong, the accounting must stay consistent, and memory and descriptors must not grow.
 """
 
 import math
@@ -19,9 +19,9 @@ from small_node import SmallNode, small_node
 from soak_client import SoakClient
 
 SEED = 4242
-TURN_S = 0.5  # a client answers after so long
+TURN_S = 0.5  # A client works this long between reports.
 ANSWER_S = 60.0
-SLACK = 1 * MIB  # what malloc and the interpreter's caches move by, whatever is done
+SLACK = 1 * MIB  # This margin covers normal variation in malloc and in the interpreter's caches.
 WAYS = ["shm"] * 4 + ["tcp"] * 4
 
 
@@ -43,7 +43,7 @@ class Series:
         return [sample for sample in self.samples if low <= sample[0] < high]
 
     def assert_level(self, begin: float, end: float, who: str) -> None:
-        """The last fifth is at most 1.05 times the second, by the mean."""
+        """Asserts that mean usage grows by at most 5% from the run's second fifth to its last."""
         early, late = self.fifth(1, begin, end), self.fifth(4, begin, end)
         assert early, who
         assert late, who
@@ -54,13 +54,14 @@ class Series:
 
 
 class Soak:
-    """The clients, who of them is busy, and what has been seen."""
+    """The state of a soak run: its clients, which of them are busy, and the counts of outcomes."""
 
     def __init__(self, node: SmallNode, stack: ExitStack, chance: random.Random) -> None:
         self.node, self.stack, self.chance = node, stack, chance
         self.seen: Counter[str] = Counter()
         self.started = 0
-        self.paused: dict[SoakClient, float] = {}  # until when
+        # Maps each paused client to the time when it resumes.
+        self.paused: dict[SoakClient, float] = {}
         self.series: dict[SoakClient, Series] = {}
         self.of_node = Series()
         slow = stack.enter_context(Relay(node.tcp, rate=20e6))
@@ -79,7 +80,7 @@ class Soak:
         return client
 
     def hear(self) -> None:
-        """Takes what was answered, and tells to go on."""
+        """Collects the clients' reports, and starts their next turns."""
         outs = {client.process.stdout: client for client in self.clients}
         ready, _, _ = select.select(list(outs), [], [], 0.1)
         now = time.monotonic()
@@ -95,7 +96,7 @@ class Soak:
             self.of_node.add(now, self.node.rss_anon(), self.node.descriptors())
 
     def disturb(self) -> None:
-        """Stops, kills and replaces, or cuts off."""
+        """Pauses a random client, kills and replaces it, or cuts the relay's connections."""
         now = time.monotonic()
         for client in [client for client, until in self.paused.items() if until <= now]:
             client.resume()
@@ -111,7 +112,7 @@ class Soak:
             self.paused[client] = now + self.chance.uniform(0.2, 3.0)
         elif kind == "cut":
             self.cutting.cut()
-        elif place % 4:  # one of each way lives to the end, and shows whether it grows
+        elif place % 4:  # One client per transport is never killed, so that its leaks would show.
             client.kill()
             self.clients[place] = self.start(place)
 

@@ -1,4 +1,4 @@
-"""Strided gets: a tensor-parallel reader takes only its heads of blocks that another size wrote."""
+"""Tests strided gets, in which a rank reads only its own heads from blocks of another TP size."""
 
 import ctypes
 
@@ -16,7 +16,7 @@ from kvstore.transfer import Transfer
 
 SPEC = kvstore.BlockSpec("tp", dtype="float16", layers=6, kv_heads=4, head_dim=64, block_tokens=16)
 RAW = kvstore.BlockSpec("raw", block_bytes=None)
-HEAD = 16 * 64 * 2  # One part.
+HEAD = 16 * 64 * 2  # One head's K or V is exactly one checksummed part.
 STRIDE = 4 * HEAD
 BLOCK = 12 * STRIDE
 WAYS = pytest.mark.parametrize("way", ["local", "shm", "tcp", "ucx"], indirect=True)
@@ -58,7 +58,7 @@ def check(store, keys, stored, strided):
 @WAYS
 def test_the_ranges_arrive_packed(way):
     with way.opened(SPEC, dram=32 * MIB) as store:
-        keys, stored = put(store, 100)  # They need more than one round through scratch memory.
+        keys, stored = put(store, 100)  # These blocks fill the scratch buffer more than once.
         whole, odd_stride = (0, STRIDE, STRIDE), (3, 5, 1001)
         for strided in (ON_PARTS, CUTS_PARTS, (3 * HEAD, HEAD, STRIDE), whole, odd_stride):
             check(store, keys, stored, strided)
@@ -109,7 +109,8 @@ def test_only_the_parts_that_are_read_are_checked(strided):
         keys, stored = put(store, 1)
         with store.match_prefix(keys) as hit:
             address = np.frombuffer(hit.views()[0][0], np.uint8).ctypes.data
-        (ctypes.c_uint8 * BLOCK).from_address(address)[5 * STRIDE + 7] ^= 1  # in head 0
+        # Corrupt a byte of head 0.
+        (ctypes.c_uint8 * BLOCK).from_address(address)[5 * STRIDE + 7] ^= 1
         check(store, keys, stored, ON_PARTS)
         out = np.zeros_like(picked(stored, strided))
         assert list(get(store, keys, out, strided)) == [Status.CORRUPT]
@@ -128,7 +129,7 @@ def test_over_tcp_only_the_ranges_travel_and_damage_is_noticed(tmp_path):
         travelled = relay.so_far()["down"] - before
         assert stored.size / 4 < travelled < stored.size / 3
 
-        relay.flip("down", travelled - 100)  # in the last range of the last block
+        relay.flip("down", travelled - 100)  # Corrupt the last range of the last block.
         out = np.ones((16, 12 * HEAD), np.uint8)
         result = get(store, keys, out, (0, HEAD, STRIDE))
         assert list(result) == [Status.OK] * 15 + [Status.CORRUPT]
@@ -183,7 +184,7 @@ def test_a_cluster_fails_over(tmp_path, transport):
 def test_into_gpu_memory(way, tmp_path_factory):
     gpu = stand_in(tmp_path_factory.getbasetemp())
     with way.opened(SPEC, dram=32 * MIB) as store:
-        keys, stored = put(store, 200)  # They fill the staging buffer more than once.
+        keys, stored = put(store, 200)  # These blocks fill the staging buffer more than once.
         for strided in (ON_PARTS, CUTS_PARTS):
             wanted = picked(stored, strided)
             memory = DeviceArray.zeros(gpu, (12, 200, strided[1]), "u1")

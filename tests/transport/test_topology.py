@@ -1,4 +1,4 @@
-"""Which NICs are near a GPU or a socket, on a made-up sysfs."""
+"""Tests which NICs count as near a GPU or a CPU socket, using a fake sysfs."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def link(path, target):
 
 @pytest.fixture
 def root(tmp_path):
-    """Each of 2 sockets has 2 PCIe switches, and each of those 2 more, with a GPU and a NIC."""
+    """Builds a sysfs of 2 sockets x 2 PCIe switches x 2 sub-switches, each with a GPU and a NIC."""
     for number in range(8):
         bus = f"sys/devices/pci0000:{number // 2:02x}/0000:{number // 2:02x}:01.0"
         switch = tmp_path / bus / "0000:a0:00.0" / f"0000:a1:0{number % 2}.0" / "0000:a2:00.0"
@@ -70,7 +70,7 @@ def test_doctor_has_a_row_for_each_gpu(root):
 
 
 def cloud_host(root, bus_of):
-    """Four GPUs and four NICs on one socket, whose switches are hidden."""
+    """Builds a sysfs with four GPUs and four NICs on one socket, and no visible PCIe switches."""
     for number in range(4):
         card = root / "sys/devices" / bus_of(number, "gpu") / gpu(number)
         nic = root / "sys/devices" / bus_of(number, "nic") / f"010{number}:00:00.0"

@@ -1,8 +1,8 @@
-"""One suite for every way to a store: what is put is what is got, and each answer says what it is.
+"""Tests that every transport preserves bytes and returns accurate statuses.
 
-The same functions run in process, over shared memory, over TCP (IPv4, IPv6, a unix socket, a relay
-that slows and splits the stream), and step by step with each step late. Whatever `kvstore.open`
-does, `kvstore.connect` does too.
+The same tests run in process, over shared memory, over TCP (IPv4, IPv6, a Unix socket, and a relay
+that slows and splits the stream), and with every protocol step delayed. `kvstore.connect` must
+behave like `kvstore.open`.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -25,7 +25,7 @@ plain_ways = pytest.mark.parametrize("way", PLAIN, indirect=True)
 SIZES = (1, 63, 64, 65, 4095, 4096, 65535, 65536, 65537, MIB - 1, MIB, MIB + 1, 2 * MIB - 1)
 POOL = 66 * MIB
 LARGE = (2 * MIB, 2 * MIB + 1, 5 * MIB + 3)
-TOKENS = list(range(100, 260))  # ten blocks of 16
+TOKENS = list(range(100, 260))  # These tokens make ten 16-token blocks.
 
 
 def room_for(given: Any) -> list[Bytes]:
@@ -68,9 +68,9 @@ def test_64_mib_round_trip(way: Way) -> None:
 
 @cache
 def mixed(count: int) -> tuple[list[int], Bytes]:
-    """Sizes of blocks, and their bytes one after the other."""
+    """Returns random block sizes, and the blocks' concatenated bytes."""
     sizes = np.exp(np.random.default_rng(SEED).uniform(0, np.log(3000), count)).astype(int)
-    sizes[count // 2] = 300_000  # more than goes in one message
+    sizes[count // 2] = 300_000  # This block is too large for a single-message put.
     listed = [int(size) for size in sizes]
     return listed, np.concatenate([block(i, size) for i, size in enumerate(listed)])
 
@@ -111,7 +111,7 @@ def test_a_large_batch_round_trips(way: Way) -> None:
         assert all(is_block(got[i], i) for i in range(count))
 
 
-# ---- what an answer says -------------------------------------------------------------------------
+# ---- statuses ------------------------------------------------------------------------------------
 
 
 @every_way_and_late
@@ -132,7 +132,7 @@ def test_duplicates_held_and_missing_mixed_in_one_batch(way: Way, size: int) -> 
         assert result.nbytes.tolist() == [size * each for each in held]
         assert result.blocks == 0
         assert is_block(got[1], 0)
-        assert is_block(got[2], 1)  # the first writer's
+        assert is_block(got[2], 1)  # The first writer's bytes win.
         assert is_block(got[4], 1, 1)
         assert is_block(got[5], 0)
         assert is_block(got[6], 3, 1)
@@ -162,7 +162,7 @@ def test_a_chain_is_matched_and_skipped_by_its_leading_run(way: Way) -> None:
         keys = store.keys(TOKENS)
         result = store.put(keys, blocks(range(4, 10), 700), skip_blocks=4)
         assert (result.stored, result.parent_held) == (6, False)
-        assert store.match_prefix(keys).blocks == 0  # the head is not held
+        assert store.match_prefix(keys).blocks == 0  # The first four blocks are not stored.
         assert store.match_prefix(keys, skip_blocks=4).blocks == 6
         assert store.put(keys[:4], blocks(range(4), 700)).parent_held
         assert store.put(keys, blocks([9], 700), skip_blocks=9).parent_held
@@ -173,7 +173,8 @@ def test_a_chain_is_matched_and_skipped_by_its_leading_run(way: Way) -> None:
                 assert hit.read(list(got)).ok
             assert hit.held
             assert all(is_block(got[i], skip + i) for i in range(10 - skip))
-            until(lambda: store.usage().leased_blocks == 0)  # A release awaits no reply.
+            # Poll, because the client does not wait for a reply to a release.
+            until(lambda: store.usage().leased_blocks == 0)
         assert store.remove(keys[6:7]) == 1
         assert store.match_prefix(keys).blocks == 6
         assert list(store.get(keys, room_for(blocks(range(10), 700)))).index(Status.MISS) == 6
@@ -181,7 +182,7 @@ def test_a_chain_is_matched_and_skipped_by_its_leading_run(way: Way) -> None:
         assert match.tokens == 96
         assert list(match.by_node.values()) == [6]
         store.remove(keys[2:3])
-        with match as hit:  # a match is a hint
+        with match as hit:  # A match takes no lease until it is entered, so the hit can be shorter.
             assert hit.blocks == 2
 
 
@@ -201,7 +202,8 @@ def test_ranks_and_other_world_sizes_are_matched_and_read(way: Way) -> None:
         assert store.put(store.keys(TOKENS), blocks(range(10), 2 * size, 2)).ok
         array = np.asarray(store.keys(TOKENS))
         got = np.zeros((10, 2 * size), np.uint8)
-        with one.match_prefix(array) as hit:  # put in parts of another size
+        # These blocks were written with a different part size.
+        with one.match_prefix(array) as hit:
             assert hit.lengths == [2 * size] * 10
             part = np.zeros((10, ranks[0].parts.part_bytes), np.uint8)
             with pytest.raises(kvstore.SpecMismatch, match="parts of 2048"):
@@ -211,7 +213,7 @@ def test_ranks_and_other_world_sizes_are_matched_and_read(way: Way) -> None:
         assert all(is_block(got[i], i, 2) for i in range(10))
 
 
-# ---- memories ------------------------------------------------------------------------------------
+# ---- buffer layouts ------------------------------------------------------------------------------
 
 
 @every_way
@@ -232,7 +234,7 @@ def test_strided_arrays_and_pieces_round_trip(way: Way) -> None:
             assert store.get(keys, target).ok
             assert np.array_equal(target, given)
             target[:] = 0xABCD
-            assert (around == 0xABCD).all()  # neighbours were not touched
+            assert (around == 0xABCD).all()  # The memory between the strides is untouched.
         given = block(1, 3 * MIB + 1)
         pieces = [given[:7], (given[7:].ctypes.data, 2 * MIB), b"", given[7 + 2 * MIB :]]
         assert store.put(["pieces"], [pieces]).ok
@@ -241,7 +243,8 @@ def test_strided_arrays_and_pieces_round_trip(way: Way) -> None:
         assert store.get(["pieces"], [into]).ok
         assert is_block(got, 1)
         many = [[row[i : i + 1] for i in range(2000)] for row in blocks(range(3), 2000)]
-        assert store.put(names(3, "bytes"), many).ok  # more pieces than one system call takes
+        # Each block has more pieces than one system call accepts.
+        assert store.put(names(3, "bytes"), many).ok
         got = np.zeros((3, 2000), np.uint8)
         assert store.get(names(3, "bytes"), [[row[::-1][::-1]] for row in got]).ok
         assert all(is_block(got[i], i) for i in range(3))
@@ -268,7 +271,7 @@ def test_blocks_written_and_read_in_parts_and_layers(way: Way) -> None:
         assert store.get(keys, got).ok
         assert all(is_block(got[i], i) for i in range(3))
         with store.match_prefix(keys) as hit:
-            assert store.remove(keys) == 3  # the lease keeps what it has
+            assert store.remove(keys) == 3  # Leased blocks stay readable after their removal.
             for number in range(4):
                 got = np.zeros((3, layer), np.uint8)
                 assert hit.read_layer(number, got).nbytes.tolist() == [layer] * 3
@@ -302,13 +305,13 @@ def test_a_writing_that_lacks_parts_or_is_given_up_leaves_nothing(way: Way) -> N
         with store.writing(["k"], block_bytes=size) as writing:
             for part in (2, 0, 1):
                 writing.part(part, [data[part * MIB : (part + 1) * MIB]])
-            writing.part(0, [data[:MIB]])  # again
+            writing.part(0, [data[:MIB]])  # A part may be written twice.
         got = np.zeros(size, np.uint8)
         assert store.get(["k"], [got]).ok
         assert is_block(got, 1)
 
 
-# ---- one by one ----------------------------------------------------------------------------------
+# ---- list, pin, touch, remove and clear ----------------------------------------------------------
 
 
 @every_way
@@ -352,10 +355,10 @@ def test_a_clear_makes_older_keys_stale(way: Way) -> None:
             with pytest.raises(kvstore.StaleKeys), store.writing(keys, block_bytes=5) as writing:
                 writing.part(0, [b"stale"] * 10)
             assert store.put(store.keys(TOKENS), blocks(range(10), size, 1)).stored == 10
-            with store.match_prefix(keys) as hit:  # asking is never stale
+            with store.match_prefix(keys) as hit:  # Lookups accept stale keys.
                 assert store.clear() == keys.version + 2
                 got = np.zeros((10, size), np.uint8)
-                assert hit.read(list(got)).ok  # leased before
+                assert hit.read(list(got)).ok  # The blocks were leased before the clear.
                 assert all(is_block(got[i], i, 1) for i in range(10))
         with pytest.raises(kvstore.StaleKeys):
             store.put(old, blocks(range(10), 100))
@@ -389,7 +392,8 @@ def test_a_thousand_blocks_by_eight_threads_on_one_store(way: Way) -> None:
             equal = 0
             for number in range(thread, count, threads):
                 assert store.put([f"{number}"], words[number][None]).stored == 1
-                other = (number * 7) % (number + 1)  # whoever put it, or puts it yet
+                # Another thread may or may not have put this block yet.
+                other = (number * 7) % (number + 1)
                 got = np.zeros((2, size), np.uint8)
                 result = store.get([f"{number}", f"{other}"], list(got))
                 assert result[0] is Status.OK

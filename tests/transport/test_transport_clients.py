@@ -1,4 +1,4 @@
-"""A node that is reborn, and several clients of one: other connections, processes and forks."""
+"""Tests node restarts, and several clients of one node across connections, processes and forks."""
 
 import itertools
 import random
@@ -26,7 +26,7 @@ transports = pytest.mark.parametrize("transport", REMOTE)
 LOST = {Status.UNAVAILABLE, Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}
 
 
-# ---- late ----------------------------------------------------------------------------------------
+# ---- a node that starts late ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("transport", ["auto", "shm", "tcp"])
@@ -45,7 +45,8 @@ def test_a_node_may_come_after_its_clients(transport: str, tmp_path: Path) -> No
                 assert (hit.blocks, hit.views()) == (0, [])
             result = store.put(keys, blocks(range(4), size))
             assert result.count(Status.UNAVAILABLE) == 4
-            assert "refused" in result.message  # by the system: nobody listens
+            # The kernel refuses the connection, as no node is listening.
+            assert "refused" in result.message
         node.start()
         until(lambda: store.put(keys, blocks(range(4), size)).ok)
         assert store.transport == ("tcp" if transport == "tcp" else "shm")
@@ -100,7 +101,8 @@ def test_a_store_says_why_it_shares_no_memory(
         Path(node.path).rename(tmp_path / "elsewhere")
         assert f"{node.path}: No such file" in reason(node.address)
         (tmp_path / "elsewhere").rename(node.path)
-    with FakeNode(tmp_path / "fake.sock") as fake:  # it passes no memory to whom it cannot name
+    # The fake passes no memory, like a node that cannot identify the client's process.
+    with FakeNode(tmp_path / "fake.sock") as fake:
         assert "container" in reason(fake.address, token=TOKEN)
 
 
@@ -115,7 +117,7 @@ def test_the_reason_for_tcp_is_found_anew_after_a_restart(tmp_path: Path) -> Non
             assert "no unix socket" in store.transport_reason
 
 
-# ---- reborn --------------------------------------------------------------------------------------
+# ---- node restarts -------------------------------------------------------------------------------
 
 
 @transports
@@ -146,7 +148,7 @@ def test_a_node_reborn_at_its_address_is_empty_and_serves(transport: str, tmp_pa
         assert store.put(fresh, blocks(range(4), size, 1)).stored == 4
         try:
             assert hits[0].read(list(got)).ok
-            assert transport == "shm"  # the dead node's memory is mapped still
+            assert transport == "shm"  # The dead node's pool is still mapped.
             assert all(is_block(got[i], i) for i in range(4))
         except kvstore.LeaseRevoked:
             assert transport == "tcp"
@@ -186,7 +188,7 @@ def test_every_call_works_again_after_a_rebirth(transport: str, tmp_path: Path) 
 
 
 def work(place: str, transport: str, worker: int, stop: threading.Event) -> int:
-    """Puts, gets, reads and views until told to stop, whatever the node does; how often it hit."""
+    """Puts, gets, reads and views until `stop` is set, despite node failures. Returns the hits."""
     size, hits = 150_000, 0
     got = np.zeros((2, size), np.uint8)
     store = kvstore.connect(place, ANY, transport=transport, timeout_s=0.5, wait=False)
@@ -199,7 +201,7 @@ def work(place: str, transport: str, worker: int, stop: threading.Event) -> int:
         put = store.put(keys[:1], blocks(ids[:1], size))
         assert set(put) <= {Status.OK, Status.EXISTS, Status.OUT_OF_SPACE, *LOST}
         if put[0] in LOST:
-            stop.wait(0.02)  # the cores are for the node that starts
+            stop.wait(0.02)  # Leave the CPU to the restarting node.
         result = store.get(keys, list(got))
         for i, status in enumerate(result):
             assert status in (Status.OK, Status.MISS, *LOST)
@@ -229,10 +231,11 @@ def test_a_node_killed_under_load_never_gives_wrong_bytes(transport: str, tmp_pa
         workers = [pool.submit(work, node.address, transport, i, stop) for i in range(4)]
         try:
             for _ in range(2):
-                time.sleep(0.3 + random_s.random() * 0.1)  # at any moment
+                time.sleep(0.3 + random_s.random() * 0.1)  # Kill the node at a random moment.
                 node.restart()
                 with kvstore.connect(node.address, ANY, timeout_s=CALL_TIMEOUT_S) as store:
-                    until(lambda s=store: s.usage().hits > 0)  # they are back
+                    # Wait until the workers have reconnected.
+                    until(lambda s=store: s.usage().hits > 0)
         finally:
             stop.set()
         assert all(worker.result(30) > 0 for worker in workers)
@@ -319,7 +322,7 @@ def test_a_forked_child_is_refused_and_its_parent_goes_on(way: Way) -> None:
                     call()
             store.close()
             assert not room.any()
-            if way.name == "tcp":  # one of its own works
+            if way.name == "tcp":  # The child can still open its own connection.
                 with kvstore.connect(store._place, ANY, transport="tcp", timeout_s=10) as own:
                     assert own.match_prefix(names(4)).blocks == 4
 
@@ -387,11 +390,13 @@ def test_what_found_room_at_once_counts_as_stored(tmp_path: Path) -> None:
         connected(node, ANY) as store,
     ):
         room = store.put(many, np.zeros((len(many), length), np.uint8), timeout=0.3).stored
-        assert store.settle()  # Else the reserve would take one of the two that stay unpinned.
+        # Settle first, or background eviction would take one of the two unpinned blocks.
+        assert store.settle()
         held = many[2:room]
         store.pin(held)
         assert store.remove(many[:2]) == 2
-        result = store.put(list("abcd"), [bytes(length)] * 4, timeout=0.3)  # the last ones wait
+        # The last blocks have to wait for room.
+        result = store.put(list("abcd"), [bytes(length)] * 4, timeout=0.3)
         assert result.stored >= 2
         assert Status.EXISTS not in list(result)
         store.unpin(held)

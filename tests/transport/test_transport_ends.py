@@ -1,7 +1,7 @@
-"""How calls end that a node cannot answer: frozen, killed, reborn, or left by a closed store.
+"""Tests how calls end when the node is frozen, killed or restarted, or the store is closed.
 
-Every call ends within its timeout and a second, with a typed outcome; what was lost is a miss; and
-what a client held at a node that died never turns into other bytes.
+Every call ends within its timeout plus a second, with a typed outcome. Lost blocks are misses, and
+memory that a client held at a dead node never shows another block's bytes.
 """
 
 import asyncio
@@ -40,7 +40,8 @@ remote_ways = pytest.mark.parametrize("way", [*REMOTE, "ucx"], indirect=True)
 transports = pytest.mark.parametrize("transport", REMOTE)
 
 LONG_S = 10.0
-SCAN_S = 2.0  # of what may walk through the whole table, whatever the timeout
+# Calls that scan the whole block table get this long, regardless of the store's timeout.
+SCAN_S = 2.0
 LOST = {Status.UNAVAILABLE, Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}
 OTHER = kvstore.BlockSpec("other", block_bytes=None)
 
@@ -54,7 +55,7 @@ def unavailable(call: Callable[[], Any], timeout_s: float = SHORT_S) -> None:
 
 
 def assert_calls_fail(store: kvstore.Store, held: list[str], size: int) -> None:
-    """Of a node that does not answer: each call ends in time, and says that it was not asked."""
+    """Asserts that each call to an unresponsive node ends in time and reports the failure."""
     got = np.full((2, size), 0xAB, np.uint8)
     for big in (100, 200_000):
         put = in_time(lambda n=big: store.put(["new"], [bytes(n)], timeout=SHORT_S))
@@ -89,7 +90,7 @@ async def awaited(store: kvstore.Store) -> kvstore.PutResult:
     return await store.put_async(["new"], [b"x"], timeout=SHORT_S)
 
 
-# ---- frozen --------------------------------------------------------------------------------------
+# ---- frozen nodes --------------------------------------------------------------------------------
 
 
 @pytest.mark.deadline
@@ -106,7 +107,7 @@ def test_calls_to_a_frozen_node_end_in_time(way: Way, nodes: Nodes) -> None:
                 assert_calls_fail(store, names(2), size)
                 got = np.full((2, size), 0xAB, np.uint8)
                 read = in_time(lambda: hit.read(list(got)))
-                if way.name == "shm":  # nobody is asked
+                if way.name == "shm":  # A shared-memory read does not contact the node.
                     assert read.ok
                     assert all(is_block(got[i], i) for i in range(2))
                     in_time(lambda: writing.part(0, [block(1, size)]))
@@ -116,7 +117,8 @@ def test_calls_to_a_frozen_node_end_in_time(way: Way, nodes: Nodes) -> None:
                     assert set(np.unique(got)) <= {0, 0xAB}
                     with pytest.raises((TimeoutError, kvstore.NodeUnavailable)):
                         in_time(lambda: writing.part(0, [block(1, size)]))
-            until(lambda: store.match_prefix(names(2)).blocks == 2)  # back, and nothing lost
+            # The node has resumed with all its blocks.
+            until(lambda: store.match_prefix(names(2)).blocks == 2)
         got = np.zeros((2, size), np.uint8)
         assert store.get(names(2), list(got), timeout=10).ok
         assert all(is_block(got[i], i) for i in range(2))
@@ -134,7 +136,8 @@ def test_a_call_told_not_to_wait_does_not_wait_for_a_frozen_node(way: Way, nodes
         with node.paused():
             assert in_time(lambda: store.put(["new"], [b"x"], timeout=0))[0] in LOST
         until(lambda: store.match_prefix(["a"]).blocks == 1)
-        with node.paused():  # anew: a node that is known to be silent is not even asked
+        # Pause afresh, because the client skips a node that it knows to be unresponsive.
+        with node.paused():
             assert in_time(lambda: store.get(["a"], [bytearray(1)], timeout=0))[0] in LOST
         until(lambda: store.match_prefix(["a"]).blocks == 1)
         store.clear()
@@ -154,7 +157,8 @@ def test_calls_that_walk_through_the_table_have_more_time(nodes: Nodes, set_timi
             assert store.put(["a"], [b"x"], timeout=10).ok
             hits.append(hit := store.match_prefix(["a"]).__enter__())
             calls += [store.list, store.audit, store.clear, hit.verify]
-        with node.paused(), ThreadPoolExecutor(len(calls)) as pool:  # all at once: it takes a while
+        # Run the calls concurrently, because each takes seconds to time out.
+        with node.paused(), ThreadPoolExecutor(len(calls)) as pool:
             list(pool.map(lambda call: unavailable(call, SCAN_S), calls))
         until(lambda: store.match_prefix(["a"]).by_node != {})
         store.clear()
@@ -181,7 +185,7 @@ INTERRUPTED: dict[str, Callable[[kvstore.Store], Any]] = {
 
 
 def interrupt(call: Callable[[], Any]) -> float:
-    """How long it goes on after Ctrl-C."""
+    """Interrupts `call` with SIGINT, and returns how many more seconds it ran."""
     pressed: list[float] = []
 
     def press() -> None:
@@ -207,7 +211,7 @@ def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
                 took[name] = interrupt(lambda c=call, s=store: c(s))
     with way.connect(node) as store:
         with store.match_prefix(["a"]) as hit, node.paused():
-            if way.name == "tcp":  # else nobody is asked
+            if way.name == "tcp":  # Only a TCP read contacts the node.
                 took["read"] = interrupt(lambda: hit.read([bytearray(1)]))
         with node.paused():
             transport = "shm" if way.shares_memory else "tcp"
@@ -216,7 +220,7 @@ def test_ctrl_c_ends_every_call_at_once(way: Way, nodes: Nodes) -> None:
             )
         assert_node_idle(store)
         store.clear()
-    print(took)  # 0.05 s, where nobody else works
+    print(took)  # Each call takes 0.05 s on an idle machine.
     assert_within(max(took.values()), 2)
     assert_within(statistics.median(took.values()), 0.2)
 
@@ -267,13 +271,13 @@ def test_answers_that_are_lost_leave_the_outcome_unknown_in_time(way: Way, nodes
         relay.drop()
         until(lambda: store.match_prefix(["a"]).blocks == 1)
         got = np.zeros(200_000, np.uint8)
-        for size in (1000, 200_000):  # all of it, or nothing
+        for size in (1000, 200_000):  # Each block is stored completely or not at all.
             status = store.get([f"{size}"], [got[:size]], timeout=10)[0]
             assert status is Status.MISS or (status is Status.OK and is_block(got[:size], 2))
         store.clear()
 
 
-# ---- closed --------------------------------------------------------------------------------------
+# ---- closed stores -------------------------------------------------------------------------------
 
 
 @plain_ways
@@ -282,7 +286,8 @@ def test_closing_while_calls_are_under_way_ends_them_all(way: Way) -> None:
     given = blocks(range(4), size)
     with way.opened() as store:
         assert store.put(names(4), given).ok
-        assert store.pin(names(4)) == 4  # else the puts evict them, where readers are slow
+        # Without pins, the puts could evict these blocks under slow readers.
+        assert store.pin(names(4)) == 4
         for round_number in range(4):
             closing = store.attach(ANY)
             started = threading.Barrier(7)
@@ -313,7 +318,7 @@ def test_closing_while_calls_are_under_way_ends_them_all(way: Way) -> None:
             with ThreadPoolExecutor(6) as pool:
                 using = [pool.submit(use, call) for call in [*calls, get]]
                 started.wait(10)
-                time.sleep(0.005 * round_number)  # at any moment
+                time.sleep(0.005 * round_number)  # Vary when the close happens.
                 closing.close()
                 for each in using:
                     each.result(10)
@@ -323,9 +328,10 @@ def test_closing_while_calls_are_under_way_ends_them_all(way: Way) -> None:
 def test_a_put_given_up_as_its_store_is_closed_leaves_nothing(nodes: Nodes) -> None:
     node = nodes.take(dram=64 * MIB)
     with connected(node, ANY) as other:
-        for number in range(40):  # the node may hear of the put last
+        # Repeat, to hit the case in which the node sees the put after the close.
+        for number in range(40):
             store = kvstore.connect(node.address, ANY, transport="shm")
-            store.usage()  # a connection is there
+            store.usage()  # This call opens a connection.
             with node.paused():
                 putting = store.put_async([f"{number}"], [bytes(MIB)])
                 with pytest.raises(TimeoutError):
@@ -336,7 +342,7 @@ def test_a_put_given_up_as_its_store_is_closed_leaves_nothing(nodes: Nodes) -> N
         assert_node_idle(other)
 
 
-# ---- killed --------------------------------------------------------------------------------------
+# ---- killed nodes --------------------------------------------------------------------------------
 
 
 @pytest.mark.deadline
@@ -353,7 +359,7 @@ def test_a_node_killed_while_idle_is_unavailable_in_time(transport: str, tmp_pat
 
 
 def killed_within(node: NodeProcess, relay: Relay, call: Callable[[], Any], after: int) -> Any:
-    """What a call ends with whose node dies once `after` bytes have passed."""
+    """Kills the node once `call` has moved `after` bytes, and returns the call's result."""
     with ThreadPoolExecutor(1) as pool:
         passed = relay.total
         calling = pool.submit(call)
@@ -361,7 +367,7 @@ def killed_within(node: NodeProcess, relay: Relay, call: Callable[[], Any], afte
         relay.freeze()
         assert not calling.done()
         node.kill()
-        relay.cut()  # with all that was on its way
+        relay.cut()  # Cutting also discards the bytes in flight.
         relay.thaw()
         return calling.result(10)
 
@@ -376,7 +382,8 @@ def test_a_node_killed_in_the_middle_of_a_put_or_get_over_tcp(tmp_path: Path) ->
         put = killed_within(
             node, relay, lambda: store.put(names(4), blocks(range(4), size), timeout=10), size
         )
-        assert set(put) <= {*LOST, Status.OK}  # what was whole was stored, for a while
+        # Blocks that were committed before the kill report OK.
+        assert set(put) <= {*LOST, Status.OK}
         assert put[3] in LOST
         assert put.message
         node.start()

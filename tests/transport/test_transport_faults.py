@@ -1,7 +1,7 @@
-"""Stores that stumble at each step, and connections that break, stall or lie at each byte.
+"""Injects faults at each protocol step, and cuts, stalls or corrupts connections at each byte.
 
-Whatever happens on the way, a status says so, a read never gives wrong bytes, and a moment later
-the node keeps nothing of it. Seeds and places are in the output of a test that fails.
+Every fault must show in a status, no read may return wrong bytes, and the node must leak nothing. A
+failing test prints its seeds and byte offsets.
 """
 
 import random
@@ -31,7 +31,7 @@ class CancelledError(Exception):
     """Raised in the middle of a call, as an interrupt would be."""
 
 
-# ---- step by step --------------------------------------------------------------------------------
+# ---- faults at each protocol step ----------------------------------------------------------------
 
 
 def stumbling(fault: str, at: str) -> Callable[[str], int | None]:
@@ -42,7 +42,7 @@ def stumbling(fault: str, at: str) -> Callable[[str], int | None]:
             raise CancelledError
         if fault == "time out":
             return 1
-        time.sleep(0.02)  # the delay is the fault
+        time.sleep(0.02)  # The injected fault is just this delay.
         return None
 
     return step
@@ -108,7 +108,7 @@ def test_a_get_that_stumbles_reads_right_bytes_or_none(
         assert store.usage().slots == 0
 
 
-# ---- cut at each byte ----------------------------------------------------------------------------
+# ---- connections cut at each byte ----------------------------------------------------------------
 
 
 def put(store: kvstore.Store, given: Bytes) -> list[Status]:
@@ -142,7 +142,9 @@ def read(store: kvstore.Store, got: Bytes) -> list[Status]:
 
 @contextmanager
 def relayed(node: NodeProcess, **options: Any) -> Iterator[tuple[Relay, kvstore.Store]]:
-    """A store whose connections all go through a relay. At the end the node is idle and empty."""
+    """Yields a store whose connections all go through a relay. At the end the node is idle
+    and empty.
+    """
     with Relay(node.address) as relay:
         with kvstore.connect(
             relay.address, ANY, transport="tcp", connections=1, **options
@@ -156,7 +158,7 @@ def relayed(node: NodeProcess, **options: Any) -> Iterator[tuple[Relay, kvstore.
 
 
 def passing(relay: Relay, call: Callable[[], Any]) -> dict[Direction, int]:
-    """How many bytes a call sends each way."""
+    """Returns how many bytes a call sends each way."""
     before = relay.so_far()
     call()
     after = relay.so_far()
@@ -164,7 +166,7 @@ def passing(relay: Relay, call: Callable[[], Any]) -> dict[Direction, int]:
 
 
 def places(total: int, count: int) -> list[int]:
-    """Byte counts over a whole exchange: the first, the last, one past it, and some in between."""
+    """Returns byte offsets into an exchange: the edge cases, plus `count` random ones."""
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     random_place = random.Random(seed)
@@ -181,13 +183,14 @@ def test_a_put_cut_at_any_byte_stores_all_or_nothing_of_a_block(
     given = blocks(range(COUNT), size)
     seen: set[Status] = set()
     with relayed(node, timeout_s=5) as (relay, store), connected(node, ANY) as other:
-        store.usage()  # a connection is there
+        store.usage()  # This call opens a connection.
         total = sum(passing(relay, lambda: call(store, given)).values())
         assert other.exists(names(COUNT)).all()
         assert total > given.nbytes
         for place in places(total, 100):
             other.clear()
-            assert store.match_prefix(names(COUNT)).blocks == 0  # connected again
+            # This match makes the client reconnect.
+            assert store.match_prefix(names(COUNT)).blocks == 0
             cuts = relay.cuts
             relay.cut_after(place)
             statuses = call(store, given)
@@ -260,7 +263,7 @@ def test_connecting_cut_at_any_byte_is_refused_in_time(nodes: Nodes) -> None:
         assert_node_idle(store)
 
 
-# ---- bytes that change ---------------------------------------------------------------------------
+# ---- corrupted bytes -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [3000, 60_000], ids=["one message", "reserved first"])
@@ -271,8 +274,8 @@ def test_a_byte_changed_on_the_way_never_becomes_wrong_bytes(nodes: Nodes, size:
     with (
         connected(node, ANY) as other,
         relayed(node, timeout_s=1) as (relay, store),
-    ):  # in this order:
-        # what a put under a changed name has reserved, ends with its connection
+    ):
+        # `store` must close before `other`, to free what a put with a corrupted id reserved.
         store.usage()
         got = np.zeros_like(given)
         of_put = passing(relay, lambda: put(store, given))
@@ -303,11 +306,11 @@ def test_a_byte_changed_on_the_way_never_becomes_wrong_bytes(nodes: Nodes, size:
                     assert status in (Status.OK, Status.MISS)
                     assert status is Status.MISS or is_block(got[i], i)
         until(lambda: store.match_prefix(["a"]).by_node != {}, 20)
-        assert other.usage().corrupt == 0  # the node's own bytes were good all the time
+        assert other.usage().corrupt == 0  # The bytes stored on the node were never corrupt.
     assert {("put", Status.CORRUPT), ("get", Status.CORRUPT)} <= seen
 
 
-# ---- slow ----------------------------------------------------------------------------------------
+# ---- slow connections ----------------------------------------------------------------------------
 
 
 @pytest.mark.deadline
@@ -324,7 +327,7 @@ def test_a_slow_connection_ends_at_the_deadline(nodes: Nodes) -> None:
         assert list(result) == [Status.TIMED_OUT]
         assert set(np.unique(got)) <= {0}
         for end in ("deadline", "cancel"):
-            until(lambda: store.match_prefix(["held"]).blocks == 1, 20)  # it still answers
+            until(lambda: store.match_prefix(["held"]).blocks == 1, 20)  # The node still answers.
             timeout = SHORT_S if end == "deadline" else 30
             transfer = store.put_async([end], [given], timeout=timeout)
             if end == "cancel":
@@ -332,7 +335,7 @@ def test_a_slow_connection_ends_at_the_deadline(nodes: Nodes) -> None:
                     transfer.wait(0.1)
                 transfer.cancel()
             ended[end] = in_time(lambda t=transfer: t.wait(10))[0]
-        # All of it may have been sent, if not received, by then.
+        # The outcome is unknown if the client had already sent the whole block.
         assert ended["deadline"] in (Status.TIMED_OUT, Status.OUTCOME_UNKNOWN)
         assert ended["cancel"] in (Status.CANCELLED, Status.OUTCOME_UNKNOWN)
         relay.rate = None
@@ -346,7 +349,7 @@ def test_a_slow_connection_ends_at_the_deadline(nodes: Nodes) -> None:
         assert is_block(got, 1)
 
 
-LATE = {Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}  # the second where the answer was lost
+LATE = {Status.TIMED_OUT, Status.OUTCOME_UNKNOWN}  # OUTCOME_UNKNOWN occurs when the reply is lost.
 
 
 @pytest.mark.parametrize("way", PLAIN, indirect=True)
@@ -354,8 +357,8 @@ def test_a_put_keeps_what_was_whole_at_its_deadline(way: Way) -> None:
     size, count = MIB, 48
     timeout = 0.001
     with way.opened(dram=64 * MIB) as store:
-        for _ in range(300):  # until a deadline falls into the copy
-            # What is not populated yet, or was granted to the last put, is no room.
+        for _ in range(300):  # Retry until the deadline falls during the copy.
+            # Wait until the pool is populated and the previous put's grants are released.
             assert store.settle()
             assert_node_idle(store)
             keys = names(count, f"{timeout}.")
@@ -382,7 +385,8 @@ def test_a_put_over_a_slow_network_ends_at_its_deadline_and_keeps_its_start(node
         assert "timeout=" in result.message
         assert other.match_prefix(names(40)).blocks >= result.blocks
         relay.rate = None
-        until(lambda: store.put(names(40), given).ok)  # the next one goes on from there
+        # A retry continues after the blocks that are already stored.
+        until(lambda: store.put(names(40), given).ok)
 
 
 def test_a_put_passes_quickly_over_what_is_held(nodes: Nodes) -> None:
@@ -391,7 +395,8 @@ def test_a_put_passes_quickly_over_what_is_held(nodes: Nodes) -> None:
     with relayed(node, timeout_s=CALL_TIMEOUT_S) as (relay, store), connected(node, ANY) as other:
         assert other.put(keys[:-1], given[:-1]).ok
         assert list(store.put(keys, given)) == [Status.EXISTS] * 2999 + [Status.OK]
-        assert relay.total < 200 * len(keys)  # every step names the chain again
+        # The bound allows for the chain's keys being sent again in every step.
+        assert relay.total < 200 * len(keys)
 
 
 @pytest.mark.slow
@@ -427,7 +432,8 @@ def test_a_block_of_5_gib_round_trips(transport: str, tmp_path: Path) -> None:
     if available_bytes() < 12 * GIB:
         pytest.skip(f"needs 12 GiB of memory, {available_bytes() / GIB:.1f} are available")
     memory = np.empty(size, np.uint8)
-    for start in range(0, size, 64 * MIB):  # piece by piece: the machine has no room for two
+    # Fill in chunks, to avoid a second copy of the block in memory.
+    for start in range(0, size, 64 * MIB):
         piece = memory[start : start + 64 * MIB]
         piece[:] = block(start, len(piece))
     with (

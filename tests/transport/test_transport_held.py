@@ -1,6 +1,6 @@
-"""What is held, by every way to a store: room, leases, views, tickets, and calls in the background.
+"""Tests pool space, leases, views, tickets and async calls over every transport.
 
-`tests/transport/test_transport.py` says what the ways are.
+tests/transport/test_transport.py lists the transports.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ memory_ways = pytest.mark.parametrize("way", ["local", "shm"], indirect=True)
 OTHER = kvstore.BlockSpec("other", block_bytes=None)
 
 
-# ---- room ----------------------------------------------------------------------------------------
+# ---- pool space ----------------------------------------------------------------------------------
 
 
 @every_way
@@ -40,7 +40,8 @@ def test_a_full_pool_says_so_and_keeps_the_leading_run(way: Way) -> None:
         held = fill(store)
         assert store.pin(held[:3]) == 3
         with store.match_prefix(held[3:6]):
-            for timeout in (0.5, 1):  # for the bytes of a slow way on a busy machine, too
+            # The timeouts leave time for a slow transport on a busy machine.
+            for timeout in (0.5, 1):
                 keys = names(4, f"{timeout}.")
                 began = time.monotonic()
                 result = store.put(keys, blocks(range(4), MIB), timeout=timeout)
@@ -124,8 +125,9 @@ def test_a_lapsed_lease_is_revoked_only_when_its_memory_is_needed(way: Way) -> N
         held = fill(store)
         got = np.full((8, MIB), 0xAB, np.uint8)
         with store.match_prefix(held) as hit:
-            time.sleep(0.1)  # until it has lapsed
-            assert hit.read(list(got)).ok  # nobody needed it
+            time.sleep(0.1)  # Let the lease expire.
+            # The expired lease still works, because no put needed its memory.
+            assert hit.read(list(got)).ok
             assert is_block(got[7], 7)
             ticket = hit.ticket()
             got[:] = 0xAB
@@ -134,7 +136,8 @@ def test_a_lapsed_lease_is_revoked_only_when_its_memory_is_needed(way: Way) -> N
                 with pytest.raises(kvstore.LeaseRevoked, match="match again"):
                     hit.read(list(got))
             assert store.redeem(ticket) is None
-            for i, each in enumerate(got):  # what is there still may have been read, or nothing
+            # Each target is zeroed, untouched, or holds the correct block.
+            for i, each in enumerate(got):
                 assert set(np.unique(each)) <= {0, 0xAB} or is_block(each, i)
         assert hit.held is False
         with store.match_prefix(held) as again:
@@ -177,7 +180,8 @@ def corrupt(pid: int, payload: bytes, offset: int) -> None:
     """Changes one bit of a block in a node's memory, as failing memory would."""
     changed = 0
     for entry in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):  # closed since: the folder's own, in this process
+        # The descriptor used to list this folder may already be closed.
+        with suppress(FileNotFoundError):
             target = os.readlink(entry)
         if "kvstore-data" in target:
             with entry.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
@@ -204,7 +208,8 @@ def test_a_corrupt_block_is_found_and_dropped(way: Way, how: str) -> None:
             else:
                 result = store.get(names(3), list(got)) if how == "get" else hit.read(list(got))
                 found = Status.CORRUPT
-                if how == "get" and result[1] is Status.MISS:  # the scrubber was quicker
+                # The background scrubber dropped the block first.
+                if how == "get" and result[1] is Status.MISS:
                     found = Status.MISS
                     got[1] = 0
                 assert list(result) == [Status.OK, found, Status.OK]
@@ -256,7 +261,7 @@ def test_leaving_while_an_array_is_alive_raises_buffer_error(way: Way) -> None:
         assert store.usage().view_bytes == 3000
         assert store.remove(names(3)) == 3
         assert store.put(names(3), blocks(range(3), 1000, 1)).ok
-        assert is_block(array, 1)  # its memory was not reused
+        assert is_block(array, 1)  # The viewed memory was not reused.
         assert store.usage().slots == 6
         del array
         until(lambda: store.usage().slots == 3)
@@ -270,7 +275,8 @@ def test_views_beyond_their_share_are_refused_and_read_works(way: Way) -> None:
         held = fill(store)
         assert store.usage().view_bytes_max == 2 * MIB
         with store.match_prefix(held[:2]) as two, store.match_prefix(held[2:3]) as one:
-            assert len(two.views()) == len(two.views()) == 2  # again costs nothing
+            # A repeated call does not count against the limit.
+            assert len(two.views()) == len(two.views()) == 2
             with pytest.raises(kvstore.ViewsRefused, match=rf"{2 * MIB}.*read\(\)"):
                 one.views()
             got = np.zeros(MIB, np.uint8)
@@ -299,7 +305,7 @@ def test_views_never_lapse(way: Way) -> None:
         held = fill(store)
         with store.match_prefix(held[:4]) as hit:
             views = hit.views()
-            for number in range(12):  # room for four at a time
+            for number in range(12):  # The views leave room for four other blocks at a time.
                 assert store.put([f"new {number}"], [block(number, MIB, 1)], timeout=5).ok
             assert all(is_block(b"".join(views[i]), i) for i in range(4))
             assert store.exists(held[:4]).all()
@@ -319,7 +325,7 @@ def test_views_survive_their_store(way: Way) -> None:
         closing.close()
         with pytest.raises(BufferError):
             hit.close()
-        for number in range(20):  # nobody reuses it
+        for number in range(20):  # These puts must not reuse the viewed memory.
             assert store.put([f"{number}"], [block(number, MIB, 2)]).ok
         assert is_block(array, 1)
         assert store.usage().view_bytes == MIB
@@ -337,13 +343,14 @@ def test_a_ticket_leases_the_same_blocks_for_another_store(way: Way) -> None:
         with store.match_prefix(names(3), skip_blocks=1) as hit:
             ticket = hit.ticket()
             assert (len(ticket), hit.ticket()) == (16, ticket)
-            assert other.redeem(ticket) is None  # another namespace's
+            assert other.redeem(ticket) is None  # A ticket is not valid in another namespace.
             assert worker.redeem(bytes(16)) is None
             assert worker.redeem(ticket[:-1] + bytes([ticket[-1] ^ 1])) is None
             redeemed = worker.redeem(ticket)
             assert store.usage().leased_blocks == 4
         assert store.remove(names(3)) == 3
-        until(lambda: store.usage().leased_blocks == 2)  # each side releases its own
+        # The issuer and the redeemer of a ticket release their leases separately.
+        until(lambda: store.usage().leased_blocks == 2)
         with redeemed as mine:
             got = np.zeros((2, 5000), np.uint8)
             assert mine.read(list(got)).ok
@@ -377,7 +384,7 @@ with kvstore.connect({store._place!r}, ANY, transport={way.name!r}, timeout_s=10
         assert hit.held
 
 
-# ---- in the background ---------------------------------------------------------------------------
+# ---- background transfers ------------------------------------------------------------------------
 
 
 @every_way
@@ -469,7 +476,7 @@ def test_cancelling_and_closing_at_any_moment_leaves_nothing_behind(way: Way) ->
                     assert is_block(got[i], i)
                 else:
                     assert status is Status.CANCELLED
-                    assert got[i].max() == got[i].min()  # zeroed, or never touched
+                    assert got[i].max() == got[i].min()  # The target is either zeroed or untouched.
                     assert got[i, 0] in (0, 0xAB)
         assert seen <= {Status.OK, Status.CANCELLED, Status.OUTCOME_UNKNOWN}
         for _ in range(5):

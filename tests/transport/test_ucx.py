@@ -1,4 +1,4 @@
-"""Blocks over UCX where things go wrong: a failure is a status, in time, and the next works."""
+"""Tests that a UCX failure is reported as a status in time, and that the next call works."""
 
 import gc
 import os
@@ -22,11 +22,11 @@ from ways import missing_ucx
 import kvstore
 from kvstore import Status, _core
 
-# UCX takes shared memory on one machine if it is told to notice failures there; else TCP.
+# Within a host, UCX uses shared memory only if its error handling is enabled, and otherwise TCP.
 OVER_MEMORY = os.environ.get("UCX_POSIX_ERROR_HANDLING") == "y"
 FAILED = (Status.UNAVAILABLE, Status.TIMED_OUT, Status.OUTCOME_UNKNOWN)
 SIZE = 300_000
-COUNT = 40  # more than passes at once
+COUNT = 40  # This is more blocks than can be in flight at once.
 READER = """
 import sys, kvstore
 address, count, size = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
@@ -58,7 +58,9 @@ def connected(node: NodeProcess, **options: Any) -> kvstore.Store:
 
 
 def older_ucx() -> bool:
-    """As Debian 12 has it, 1.13; docs/gpu-rdma.md names what it lacks."""
+    """Returns whether UCX predates 1.16, like Debian 12's 1.13. docs/gpu-rdma.md lists its
+    limits.
+    """
     return tuple(map(int, _core.ucx_version()[0].split("."))) < (1, 16)
 
 
@@ -72,7 +74,7 @@ def test_the_lanes_are_named_and_emulation_is_said(node: NodeProcess) -> None:
     with connected(node) as store:
         assert store.transport == "ucx"
         assert store.transport_reason.startswith("posix/" if OVER_MEMORY else "tcp/")
-        assert "emulated" in store.transport_reason  # on every machine that tests run on
+        assert "emulated" in store.transport_reason  # Test machines have no RDMA NIC.
         assert store.put(names(1), blocks([0], SIZE)).ok
         with (
             store.match_prefix(names(1)) as hit,
@@ -82,8 +84,8 @@ def test_the_lanes_are_named_and_emulation_is_said(node: NodeProcess) -> None:
 
 
 def test_reads_that_a_card_would_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the calls that a card's lanes take; the library emulates them here."""
-    monkeypatch.setenv("KVSTORE_UCX_READS", "1")  # ucx.cc reads it
+    """Forces the one-sided reads that an RDMA NIC would use, which UCX emulates here."""
+    monkeypatch.setenv("KVSTORE_UCX_READS", "1")  # ucx.cc reads this variable.
     told = {"KVSTORE_UCX_READS": "1"}
     with NodeProcess(tmp_path, dram=64 * MIB, environment=told) as node, connected(node) as store:
         assert store.put(names(COUNT), blocks(range(COUNT), SIZE)).ok
@@ -116,7 +118,7 @@ def test_a_frozen_node_costs_a_call_its_time_and_no_more(node: NodeProcess) -> N
         assert store.put(names(COUNT), blocks(range(COUNT), SIZE), timeout=CALL_TIMEOUT_S).ok
         target = list(np.zeros((COUNT, SIZE), np.uint8))
         with store.match_prefix(names(COUNT)) as hit, node.paused():
-            # The lease is there already: these bytes are asked for over UCX alone.
+            # The blocks are already leased, so this read uses only UCX.
             assert set(in_time(lambda: hit.read(target), 2.0 + GRACE_S)) <= set(FAILED)
             result = in_time(lambda: store.get(names(COUNT), target, timeout=0.3), 0.3 + GRACE_S)
             assert set(result) <= set(FAILED)
@@ -132,7 +134,7 @@ def test_a_killed_node_is_unavailable_and_its_successor_serves(
             getting = [pool.submit(holds, store) for _ in range(8)]
             node.kill()
             for each in getting:
-                each.result()  # whatever came was right, or a status
+                each.result()  # Each get returned correct bytes or an error status.
         assert set(store.get(names(1), [bytearray(SIZE)])) <= {*FAILED, Status.MISS}
         host_port = node.address
         with NodeProcess(tmp_path, dram=64 * MIB, listen=[host_port]):
@@ -192,7 +194,7 @@ def test_a_client_that_dies_while_it_reads_takes_nobody_with_it(node: NodeProces
                 assert reader.stdout.readline()
                 time.sleep(0.05)
                 reader.send_signal(signal.SIGSTOP)
-                time.sleep(0.2)  # the node is in the middle of an answer that nobody takes
+                time.sleep(0.2)  # Let the node block partway through a reply to the stopped reader.
                 reader.kill()
             assert holds(store)
 
@@ -211,14 +213,16 @@ def test_a_hundred_clients_come_and_go_and_leave_nothing(node: NodeProcess) -> N
                 store.get_async(names(COUNT), list(target))
                 for store, target in zip(stores, targets, strict=True)
             ]
-            list(pool.map(kvstore.Store.close, stores))  # with their blocks on the way
+            # Close the stores while their transfers are in flight.
+            list(pool.map(kvstore.Store.close, stores))
         assert all(transfer.done() for transfer in going)
 
     with connected(node) as first:
         assert first.put(names(COUNT), blocks(range(COUNT), SIZE)).ok
         come_and_go()
-        gc.collect()  # a closed store has descriptors for those that still wait for transfers
-        before = descriptors()  # some connections are kept for the next
+        gc.collect()  # A closed store keeps descriptors for transfer waiters until it is collected.
+        # Take the baseline after one round, because some connections are kept for reuse.
+        before = descriptors()
         come_and_go()
         gc.collect()
         until(lambda: descriptors() < before + 50)
@@ -247,8 +251,9 @@ TOKEN = "only for this test"
 
 @pytest.fixture
 def hosts() -> Iterator[list[list[str]]]:
-    """Words that run a command on one of two hosts. Their "far" networks are one; "near" ends at a
-    wall.
+    """Yields two command prefixes, each of which runs a program in its own network namespace.
+
+    The "far" interfaces are connected to each other, while the "near" ones lead nowhere.
     """
     if os.geteuid() != 0 or shutil.which("ip") is None:
         pytest.skip("needs root and iproute2")
@@ -267,7 +272,7 @@ def hosts() -> Iterator[list[list[str]]]:
             ip(f"-n {name} address add 10.71.9.{number + 1}/24 dev far")
             for device in ("lo", "near", "wall", "far"):
                 ip(f"-n {name} link set {device} up")
-        # The kernel says so up to a second later, and UCX leaves out what is not up.
+        # A link can take a second to come up, and UCX ignores links that are down.
         for name in names:
             up = ["ip", "-n", name, "link", "show", "far", "up"]
             until(lambda up=up: b"state UP" in subprocess.run(up, capture_output=True).stdout)

@@ -27,7 +27,7 @@ PATIENT = {"transport": "ucx", "timeout_s": 10, "match_timeout_s": 5}
 
 
 def far_node(links, **options):
-    until(links.are_up)  # UCX leaves out what is not.
+    until(links.are_up)  # UCX ignores links that are not up yet.
     os.environ["UCX_NET_DEVICES"] = "near1,near2"
     told = {"KVSTORE_UCX": "1", "UCX_NET_DEVICES": "far1,far2"}
     options = {"dram": 64 * MIB, "metrics": "10.9.0.2:9400", "environment": told, **options}
@@ -141,7 +141,8 @@ def test_a_cluster_shares_memory_on_its_own_host_and_copies_over_the_nics(links)
     )
     links.callback(master.kill)
     far = far_node(links, master=master.address)
-    (links.folder / "node-0.sock").unlink()  # Another host's socket is out of reach.
+    # Remove the Unix socket, as if the node were on another host.
+    (links.folder / "node-0.sock").unlink()
     told = {"KVSTORE_UCX": "1"}
     near = links.node(
         listen=["10.9.0.1:7401"], host=(), master=master.address, environment=told, dram=64 * MIB
@@ -162,7 +163,7 @@ def test_a_cluster_shares_memory_on_its_own_host_and_copies_over_the_nics(links)
         return metric("bytes_out_total", "far1") + metric("bytes_out_total", "far2")
 
     chains = itertools.count(1)
-    until(lambda: copy(next(chains)) > MIB, 30)  # The first ones go over TCP.
+    until(lambda: copy(next(chains)) > MIB, 30)  # The first copies use TCP while UCX connects.
     links.drop(1)
     links.drop(2)
     store.close()

@@ -1,5 +1,7 @@
-"""Damaged messages of a client that is known, sent to a real node: it lives, serves others, and its
-accounts agree. What is never a message, and hellos, are in test_hostile.py.
+"""Fuzzes a real node with damaged messages from an authenticated client.
+
+The node must survive, serve other clients, and keep consistent accounting. test_hostile.py covers
+random bytes and handshakes.
 """
 
 import multiprocessing
@@ -32,7 +34,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNode]:
         yield started
 
 
-# ---- valid messages, by the tables ---------------------------------------------------------------
+# ---- valid messages, built from the tables in docs/wire.md ---------------------------------------
 
 KEYS = [raw.key(number) for number in range(4)]
 IDS = [(1, 1), (2, 2), raw.ZERO_ID]
@@ -68,7 +70,7 @@ def framed(name: str, payload: bytes = b"", **values: object) -> bytes:
 
 @st.composite
 def singles(draw: st.DrawFn) -> list[bytes]:
-    """A message of valid fields, with some payload where one belongs."""
+    """Draws a message of valid fields, with some payload where one belongs."""
     name = draw(st.sampled_from(NAMES))
     values = {f[0]: draw(of(f[1])) for f in raw.tables()[1][name] if f is not None}
     carries = name in ("Put", "Write") or draw(st.integers(0, 9)) == 0
@@ -78,7 +80,7 @@ def singles(draw: st.DrawFn) -> list[bytes]:
 
 @st.composite
 def conversations(draw: st.DrawFn) -> list[bytes]:
-    """A put, in steps or in one message, and a get: all of it makes sense."""
+    """Draws a valid sequence of messages: a put, in steps or in one message, and then a get."""
     lengths = draw(st.lists(st.sampled_from([1, 5, 64, 5000, 3 * MIB]), min_size=1, max_size=3))
     keys = draw(st.permutations(KEYS))[: len(lengths)]
     blocks = [bytes(length) for length in lengths]
@@ -101,7 +103,7 @@ def conversations(draw: st.DrawFn) -> list[bytes]:
 
 @st.composite
 def batches(draw: st.DrawFn) -> list[bytes]:
-    """Messages one behind the other, some of them damaged."""
+    """Draws a sequence of messages, some of them damaged."""
     said = [*draw(conversations())]
     for more in draw(st.lists(singles(), max_size=3)):
         said.insert(draw(st.integers(0, len(said))), more[0])
@@ -116,14 +118,14 @@ def batches(draw: st.DrawFn) -> list[bytes]:
     return said
 
 
-# ---- sent ----------------------------------------------------------------------------------------
+# ---- sending the messages ------------------------------------------------------------------------
 
 
 def send_all(address: str, messages: list[bytes]) -> None:
-    """What is answered is read until the node closes or has said all."""
+    """Sends the messages, and reads replies until the node closes or has no more."""
     with raw.Client(address, TOKEN, shm=address.startswith("/")) as client:
         line = client.join()
-        with suppress(OSError):  # it may be closed at any of them
+        with suppress(OSError):  # The node may close the connection after any message.
             for message in messages:
                 line.socket.sendall(message)
             line.socket.shutdown(socket.SHUT_WR)
@@ -133,7 +135,7 @@ def send_all(address: str, messages: list[bytes]) -> None:
 
 
 def send_damaged(round_seed: int, addresses: list[str]) -> int:
-    """Returns how many batches of messages."""
+    """Sends damaged batches of messages, and returns how many it sent."""
     tried = 0
 
     @seed(round_seed)
@@ -162,7 +164,7 @@ def serves(store: kvstore.Store, number: int) -> None:
 @pytest.mark.slow
 def test_damaged_messages_harm_nobody(node: SmallNode) -> None:
     tried = 0
-    # In a process of its own: a view that a message happens to ask for lives as long as its client.
+    # Send from a subprocess, because a view requested by chance lasts until its client exits.
     spawn = multiprocessing.get_context("spawn")
     with node.connect("tcp") as good, ProcessPoolExecutor(1, spawn) as sender:
         for round_seed in range(SEED, SEED + ROUNDS):
@@ -177,7 +179,7 @@ def test_damaged_messages_harm_nobody(node: SmallNode) -> None:
 
 
 def test_bits_flipped_in_a_whole_put_and_get(node: SmallNode) -> None:
-    """Every outcome is a right block or none; the reader checks what the node says it holds."""
+    """After each corrupted put, a reader must find either the correct block or none."""
     chance = random.Random(SEED)
     print(f"seed {SEED}")
     data = block(9, 5000).tobytes()
@@ -197,7 +199,7 @@ def test_bits_flipped_in_a_whole_put_and_get(node: SmallNode) -> None:
 
 
 def test_the_page_and_this_client_agree_on_every_type(tmp_path: Path) -> None:
-    """A page without a message, or a field, could not be read as this one is."""
+    """The raw client is built from docs/wire.md, so that page must list every message and field."""
     numbers, fields = raw.tables()
     assert sorted(numbers.values()) == list(range(1, 59))
     header = (raw.WIRE.parents[1] / "cpp" / "wire" / "wire.h").read_text()
