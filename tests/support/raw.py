@@ -51,17 +51,21 @@ class Why(IntEnum):
 # ---- the tables of docs/wire.md ------------------------------------------------------------------
 
 
+def listings() -> list[tuple[str, str, str]]:
+    """Returns each entry's number (blank for a struct), name and fields, of all wire versions."""
+    text = "".join(WIRE.read_text().split("```")[1::2])
+    return re.findall(r"^([ \d]{2}) (\w+) *(.*)", re.sub(r"\n {20,}", " ", text), re.MULTILINE)
+
+
 @cache
 def tables() -> tuple[dict[str, int], dict[str, Fields]]:
-    """Returns two maps by name: message type numbers, and the fields of messages and structs."""
-    text = WIRE.read_text().split("## Messages")[1].split("```")[1]
-    lines = re.sub(r"\n {16}", " ", text).strip("\n").splitlines()
+    """Returns two maps by name for wire 1: message numbers, and fields of messages and structs."""
     numbers: dict[str, int] = {}
     fields: dict[str, Fields] = {}
-    for line in lines:
-        found = re.fullmatch(r"([ \d]{2}) (\w+) *(.*)", line)
-        assert found, line
-        number, name, rest = found.groups()
+    for number, name, listed in listings():
+        if listed.startswith("since "):
+            continue
+        rest = listed.partition(" since ")[0]
         if number.strip():
             numbers[name] = int(number)
         fields[name] = []
