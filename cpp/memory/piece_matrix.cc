@@ -123,9 +123,12 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
       if constexpr (kind == CopyKind::kGather) {
         transpose_square<T, false>(square, ours_stride, line + done * sizeof(T),
                                    matrix.column_stride);
+      } else if (dense) {
+        transpose_square<T, true>(line + done * sizeof(T), matrix.column_stride, square,
+                                  ours_stride);
       } else {
-        const auto transpose = dense ? transpose_square<T, true> : transpose_square<T, false>;
-        transpose(line + done * sizeof(T), matrix.column_stride, square, ours_stride);
+        transpose_square<T, false>(line + done * sizeof(T), matrix.column_stride, square,
+                                   ours_stride);
       }
     }
     for (uint64_t i = 0; i < lines; ++i, line += matrix.column_stride) {
