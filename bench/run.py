@@ -47,6 +47,7 @@ MODULES = {
     "network": "paths slow_node",
     "eviction": "eviction_hits eviction_speed eviction_cluster",
     **{name: name for name in ("ssd", "ucx", "gpu_host", "sglang_backend", "disaggregated")},
+    "plan_logs": "plan_logs",
     "engines": "vllm vllm_misses vllm_opaque vllm_events vllm_tier",
 }
 WORKLOADS = {name: module for module, names in MODULES.items() for name in names.split()}

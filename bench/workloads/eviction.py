@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import time
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +15,7 @@ from pool import Pool
 from prompts import SHARD_BYTES, SPEC, STEP_BLOCKS, Ranks, hit_ratio
 
 import kvstore
-from kvstore.replay.workload import read_trace
+from kvstore.replay.workload import Request, read_trace
 from workloads.embedded import in_new_process
 
 POLICIES = ("lru", "adaptive")
@@ -27,9 +29,10 @@ CAPACITIES = {  # in blocks; a pool grows by 512 of them
 
 
 def eviction_hits(run: Run, folder: Path) -> None:
-    """Hit ratios with the three recorded traces in that folder, which takes 25 minutes.
+    """Hit ratios with the three recorded traces in that folder, which takes 13 minutes.
 
     Each prompt is matched, read, and put in steps of 2,048 tokens, at 100 times its trace's pace.
+    The two policies run at the same time, each in a process of its own.
     """
     traces = {}
     for name in [*CAPACITIES][:3]:
@@ -44,13 +47,19 @@ def eviction_hits(run: Run, folder: Path) -> None:
         )
         for request in agents
     ]
-    for name, trace in traces.items():
-        for blocks in CAPACITIES[name]:
-            for policy in POLICIES:
-                with kvstore.open(SPEC, dram=blocks * SPEC.block_bytes, policy=policy) as store:
-                    ratio = hit_ratio(store, trace, SPEEDUP)
-                    store.audit()
-                run.record("trace", f"{name}, {blocks:,} blocks", {f"`{policy}`": ratio})
+    with ProcessPoolExecutor(len(POLICIES)) as processes:
+        for name, trace in traces.items():
+            for blocks in CAPACITIES[name]:
+                ratios = processes.map(partial(hit_ratio_in_store, trace, blocks), POLICIES)
+                for policy, ratio in zip(POLICIES, ratios, strict=True):
+                    run.record("trace", f"{name}, {blocks:,} blocks", {f"`{policy}`": ratio})
+
+
+def hit_ratio_in_store(trace: list[Request], blocks: int, policy: str) -> float:
+    with kvstore.open(SPEC, dram=blocks * SPEC.block_bytes, policy=policy) as store:
+        ratio = hit_ratio(store, trace, SPEEDUP)
+        store.audit()
+    return ratio
 
 
 def eviction_cluster(
