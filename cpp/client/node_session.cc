@@ -93,7 +93,7 @@ void NodeSession::end() {
     }
     if (control_ != nullptr) pending_releases_.write_releases(*control_, incarnation());
     pool_.close_idle();
-    paths_.forget_session();
+    path_upkeep_.forget_session();
     control_.reset();
     const auto remote_memory = std::move(current_.remote_memory);
     lock.unlock();  // Destroying remote_memory joins its probe threads, so unlock first.
@@ -191,7 +191,7 @@ void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPa
   current_.remote_memory.swap(opened.remote_memory);
   current_.paths = std::move(paths);
   if (current_.paths != nullptr) wake_maintenance();
-  paths_.forget_session();
+  path_upkeep_.forget_session();
   pool_.close_idle();
 }
 
@@ -557,11 +557,11 @@ bool NodeSession::send_pending_releases(const Deadline& wait) {
 MaintenanceThread::State NodeSession::upkeep() {
   if (ending_.load()) return MaintenanceThread::State::kIdle;
   unmap_retired();
-  paths_.probe();
+  path_upkeep_.probe();
   if (!probe() && !fail_over()) return MaintenanceThread::State::kSilent;
   if (Io failed = Io::kDone; ensure_session(maintenance_wait(), &failed)) {
-    paths_.leave_failed();
-    paths_.probe_rdma();
+    path_upkeep_.leave_failed();
+    path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
     // The timeout is capped, so that a frozen master cannot delay this thread's failover for long.
     if (released)

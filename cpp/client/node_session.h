@@ -169,7 +169,7 @@ class NodeSession {
   // The thread with this id is currently running upkeep().
   std::atomic<std::thread::id> maintenance_thread_;
   Handshaker handshaker_{options_, ending_};
-  PathUpkeep paths_{*this};
+  PathUpkeep path_upkeep_{*this};
   PendingReleases pending_releases_;
   PendingCounters pending_counters_;
   std::once_flag ended_;

@@ -74,9 +74,9 @@ void Disks::report_to_others(const Regions& disk, bool stale) {
 void Disks::keep_stale_marks() {
   const std::lock_guard lock(mutex_);
   for (const auto& disk : disks_) {
-    const bool reported = disk->wait_journaled(0);
-    if (reported && disk->on()) report_to_others(*disk, false);
-    if (!reported && !disk->on() && any_other_on(*disk)) report_to_others(*disk, true);
+    const bool journaled = disk->wait_journaled(0);
+    if (journaled && disk->on()) report_to_others(*disk, false);
+    if (!journaled && !disk->on() && any_other_on(*disk)) report_to_others(*disk, true);
   }
 }
 

@@ -277,7 +277,7 @@ void Regions::start(Requests requests) {
 void Regions::written(const Writing& writing) {
   Region& region = regions_[writing.region];
   region.unwritten = std::vector<Region::Range>();
-  reported_.notify_all();
+  write_done_.notify_all();
   common_->want_work();
   if (writing.error != 0) {
     region.state = State::kLost;
@@ -322,7 +322,7 @@ void Regions::end_filling() {
 void Regions::wait_written(Nanos deadline) {
   {
     std::unique_lock lock(mutex_);
-    reported_.wait_until(lock, to_time_point(deadline), [this] {
+    write_done_.wait_until(lock, to_time_point(deadline), [this] {
       return std::ranges::none_of(
           regions_, [](const Region& region) { return region.state == State::kWriting; });
     });
@@ -424,7 +424,7 @@ const Regions::Place* Regions::place(DiskRef ref) const {
   return place.live() && place.generation == ref.generation ? &place : nullptr;
 }
 
-int64_t Regions::erase(DiskRef ref, bool reported) {
+int64_t Regions::erase(DiskRef ref, bool already_journaled) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return 0;
   Region& region = regions_[ref.region];
@@ -436,7 +436,7 @@ int64_t Regions::erase(DiskRef ref, bool reported) {
   order_.erase({ref.region, ref.position});
   if (region.state == State::kKept && region.live == 0) {
     begin_leaving(ref.region);
-  } else if (!reported && region.is_written(gone)) {
+  } else if (!already_journaled && region.is_written(gone)) {
     note_removal(ref);
   }
   return length;

@@ -181,9 +181,9 @@ class Regions {
   void count_read(uint64_t bytes, int error);
 
   // ---- eviction and removal
-  // Erases a block and returns its length, or 0 if it was already gone. Pass `reported` if another
+  // Erases a block and returns its length, or 0 if it was already gone. Pass `already_journaled` if another
   // journal entry already covers the removal.
-  int64_t erase(DiskRef ref, bool reported = false);
+  int64_t erase(DiskRef ref, bool already_journaled = false);
   // Leaving lists the blocks to evict from a region: its victims, or blocks whose write has failed.
   struct Leaving {
     uint32_t disk = 0;
@@ -365,8 +365,8 @@ class Regions {
   bool woken_ = false;
   DiskUsage usage_;
   std::condition_variable batch_ready_;
-  // `reported_` is signalled when a region's write or a journal transaction completes.
-  std::condition_variable reported_;
+  // `write_done_` is signalled when a region's write or a journal transaction completes.
+  std::condition_variable write_done_;
 
   // The queue is declared last so that it is destroyed first: its threads use the other members.
   const std::unique_ptr<DiskQueue> queue_;

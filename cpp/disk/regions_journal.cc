@@ -174,7 +174,7 @@ void Regions::journaled(uint64_t number) {
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
-  reported_.notify_all();
+  write_done_.notify_all();
   common_->want_work();  // Victims that were waiting for this transaction can now be evicted.
 }
 
@@ -187,7 +187,7 @@ bool Regions::wait_journaled(Nanos deadline, bool all, const std::function<bool(
   const uint64_t wanted = all ? taken_ + (changes_.empty() ? 0 : 1) : going_;
   while (journaled_ < wanted && !journal_hangs() && monotonic_now() < deadline &&
          !(given_up && given_up()))
-    reported_.wait_for(lock, kLookAtJournal);
+    write_done_.wait_for(lock, kLookAtJournal);
   return journaled_ >= wanted;
 }
 

@@ -86,7 +86,8 @@ def master_command(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Where a single master keeps quotas, revocations and what was cleared.",
+            help="Where a single master stores its membership, the removals that absent nodes "
+            "have missed, quotas, revocations and what was cleared.",
         ),
     ] = None,
     etcd: Annotated[

@@ -55,7 +55,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Blocks of {{ $labels.node }} stay short of replicas. The cluster may be full."
+          summary: "Blocks of {{ $labels.node }} stay under-replicated. The cluster may be full."
       - alert: KvstoreDisksBehind
         expr: rate(kvstore_node_ssd_passed_over_total[10m]) > 0
         for: 30m
@@ -131,7 +131,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Silent nodes were struck off in the last hour, and have no successor. kvstore stat counts them."
+          summary: "Silent nodes have expired in the last hour, and were not replaced. kvstore stat counts them."
       - alert: KvstoreRemovalsFail
         expr: sum(increase(kvstore_failed_removals_total[10m])) > 0
         for: 12m
