@@ -167,7 +167,7 @@ def plan_command(
         ]
         cheapest = plan.sizes[costs.index(min(costs))] if costs else None
         if plot is not None:
-            _draw(plot, plan, cheapest)
+            _draw(plot, plan, cheapest, is_forecast=demand is None or hourly is not None)
     if plan.doubt:
         note(f"warning: {plan.doubt}")
     if as_json:
@@ -333,7 +333,7 @@ def _print(plan: Plan, costs: list[float], cheapest: Size | None) -> None:
         print("The cheapest size is at an end of the curve, so one beyond it may be cheaper still.")
 
 
-def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
+def _draw(file: Path, plan: Plan, cheapest: Size | None, *, is_forecast: bool) -> None:
     totals = [size.total_bytes for size in plan.sizes]
     doublings = (totals[-1] // totals[0]).bit_length()
     ticks = [totals[-1] >> shift for shift in range(0, doublings, 1 if doublings <= 6 else 2)]
@@ -351,7 +351,9 @@ def _draw(file: Path, plan: Plan, cheapest: Size | None) -> None:
         charts.RATIO,
         [(size.total_bytes, size.added_share) for size in plan.sizes],
         marks=sorted(mark for mark in marks if mark[1]),
-        title=f"{shown} by the store's size, with {plan.policy}",
+        title=f"{shown} by the store's size, with {plan.policy}"
+        if is_forecast
+        else f"{shown} so far: too little traffic for a forecast",
     )
     try:
         file.write_text(picture)

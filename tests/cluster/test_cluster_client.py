@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from nodes import MIB, MasterProcess, NodeProcess, in_time, until
+from pool import Pool
 
 import kvstore
 from kvstore import _core
@@ -394,3 +396,18 @@ def test_with_no_node_a_put_says_so(tmp_path: Path) -> None:
                 store.writing(store.keys(range(16)))
     finally:
         master.kill()
+
+
+def test_a_small_put_that_waited_for_room_is_invisible_without_a_master(tmp_path) -> None:
+    with Pool(tmp_path) as pool:
+        node, spec = pool.node("", 2), kvstore.BlockSpec("small", block_bytes=4096)
+        writer, reader = (pool.store(node.address, spec, transport="tcp") for _ in range(2))
+        keys = reader.keys(range(16 * 512))
+        assert reader.put(keys, np.ones((512, 4096), np.uint8)).ok
+        with ThreadPoolExecutor(1) as threads:
+            with reader.match_prefix(keys):  # The leases leave the put no room at first.
+                putting = threads.submit(writer.put, ["late"], [bytes(4096)])
+                time.sleep(0.3)
+                pool.master.kill()
+            assert putting.result().ok
+            assert not putting.result().visible
