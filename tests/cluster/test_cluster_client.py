@@ -400,14 +400,15 @@ def test_with_no_node_a_put_says_so(tmp_path: Path) -> None:
 
 def test_a_small_put_that_waited_for_room_is_invisible_without_a_master(tmp_path) -> None:
     with Pool(tmp_path) as pool:
-        node, spec = pool.node("", 2), kvstore.BlockSpec("small", block_bytes=4096)
+        node, spec = pool.node("", 2), kvstore.BlockSpec("small", block_bytes=None)
         writer, reader = (pool.store(node.address, spec, transport="tcp") for _ in range(2))
-        keys = reader.keys(range(16 * 512))
-        assert reader.put(keys, np.ones((512, 4096), np.uint8)).ok
+        keys = reader.keys(range(16 * 8))
+        assert reader.put(keys, np.ones((8, 4096), np.uint8)).ok
         with ThreadPoolExecutor(1) as threads:
-            with reader.match_prefix(keys):  # The leases leave the put no room at first.
-                putting = threads.submit(writer.put, ["late"], [bytes(4096)])
+            with reader.match_prefix(keys):  # The leases hold the only frame of the pool.
+                putting = threads.submit(writer.put, ["late"], [bytes(8192)])
                 time.sleep(0.3)
+                assert not putting.done()
                 pool.master.kill()
             assert putting.result().ok
             assert not putting.result().visible

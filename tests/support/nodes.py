@@ -126,7 +126,7 @@ class NodeProcess(Server):
         number = len(list(folder.glob("node-*.log")))
         self.path = str(folder / f"node-{number}.sock")
         self._log = folder / f"node-{number}.log"
-        self.addresses = list(listen if host else map(restartable, listen))
+        self.addresses = [restartable(address) for address in listen]
         self.process: subprocess.Popen[bytes]
         self.start()
 
