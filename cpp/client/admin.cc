@@ -42,7 +42,8 @@ AdminClient::AdminClient(std::vector<Address> addresses, const Token& token, Nan
   options.part_bytes = 1;
   options.path = PathKind::kTcp;
   options.timeout = options.locate = timeout;
-  options.wait = false;  // Disable `wait`, which would let the handshake outlast `timeout`.
+  // With the `wait` option set, the handshake could take longer than `timeout`.
+  options.wait = false;
   Failure failure;
   session_ = NodeSession::connect(options, std::make_shared<MaintenanceThread>(), &failure);
   if (failure.io == Io::kDone) return;

@@ -1,5 +1,5 @@
-// AdminClient sends the command-line tools' requests, which need no namespace, to a node or master.
-// It uses an ordinary session, so it fails over between masters and between a node's paths.
+// AdminClient sends requests from the command-line tools to a node or master. These requests need
+// no namespace. Like any client, it fails over to another master or network path.
 // Threads: all methods are thread-safe. Failed calls throw system_error.
 #pragma once
 

@@ -69,8 +69,9 @@ size_t AllNodes::unpin(KeySpan keys) {
   return ended.count;
 }
 
-// A key counts once, however many nodes hold it. Nodes before wire version 4 return only a total,
-// so the sum is capped at the number of keys found in the master's index.
+// In the result, a key counts once, however many nodes hold it. Nodes older than wire version 4 do
+// not say which keys they changed, so their counts are added up and then capped at the number of
+// requested keys that the master's index has.
 Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys) {
   std::unordered_set<BlockKey, HashKey> indexed;
   const bool any_older = std::ranges::any_of(
@@ -116,7 +117,8 @@ uint32_t AllNodes::clear() {
   do {
     NodeSession& master = map_.master();
     const Deadline wait = master.default_wait();
-    map_.refresh(wait);  // The refresh detects an unresponsive master early enough to try another.
+    // Refresh first, so that an unresponsive master is noticed while there is time to try another.
+    map_.refresh(wait);
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
           io == Io::kRefused ? master.last_error() : "the master does not answer";
@@ -236,7 +238,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// If no node holds any of the keys, that is cached, so the following put need not ask the master.
+// Looks up an upsert's keys. If none is stored, the location cache records them as missing, so that
+// the put that follows need not ask the master again.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {

@@ -1,4 +1,4 @@
-// AllNodes runs the calls that must reach every member of a cluster. It does the I/O for the state
+// AllNodes runs the calls that must reach every node of a cluster. It does the I/O for the state
 // machines in removal.h and upsert.h, over the client's ordinary sessions.
 // Threads: all methods are thread-safe. Failed calls throw system_error.
 #pragma once
@@ -15,29 +15,32 @@ class AllNodes {
   AllNodes(ClusterMap& map, SessionPins& pins) : map_(map), pins_(pins) {}
 
   Removed remove(KeySpan keys);
-  size_t unpin(KeySpan keys);  // Releases persistent pins. SessionPins releases all other pins.
+  // Releases persistent pins, which outlive a session. Other pins are released by SessionPins.
+  size_t unpin(KeySpan keys);
   uint32_t clear();
 
   // ---- the steps of an upsert
   struct Look {
     UpsertView view;
-    uint64_t list = 0;  // This version changes whenever the list of nodes does.
+    uint64_t list = 0;  // `list` is the version number of the cluster's node list.
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Raises the upsert counter on all nodes. Does nothing and returns false if the node list no
-  // longer has the version `list`.
+  // Raises the upsert counter on all nodes, so that a node that is offline now can later detect
+  // that it missed upserts. Does nothing and returns false if the node list has changed since
+  // version `list`.
   bool raise_counter(uint64_t list);
-  // Returns for each key whether two nodes may hold different bytes. All keys count as conflicting
-  // unless exactly the expected nodes answer: those in `reached` (see Removed::reached), or all
-  // nodes if it is not given.
+  // Returns for each key whether two nodes may hold different bytes. To be safe, all keys count as
+  // conflicting if the nodes that answer are not exactly the expected ones. `reached` identifies
+  // the expected nodes (see Removed::reached); by default, all nodes are expected.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
   using MemberPtr = ClusterMap::MemberPtr;
   using Call = std::function<Removal::Answer(NodeClient&)>;
   Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
-  // Runs a removal to completion, and returns the sum of the epochs of the nodes that applied it.
+  // Applies a block removal, unpin or clear across the cluster. Returns a fingerprint of the nodes
+  // that applied it: the sum of their epochs (random per-process ids).
   uint64_t run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
   std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
                                          bool waits_for_suspects, const Call& call);

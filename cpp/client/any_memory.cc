@@ -26,9 +26,9 @@ Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, bool* wa
   return Status::kOk;
 }
 
-// Tags the blocks with a GpuCall and passes them to `move`. Returns kOk, or the reason why nothing
-// was moved. A save waits for the engine's CUDA streams first, so that it holds no slots while
-// waiting.
+// Attaches a GpuCall to the blocks and runs the `move` callback. Returns kOk, or the reason why
+// nothing was moved. A save waits for the engine's CUDA streams before it reserves pool memory, so
+// that the memory is not tied up during the wait.
 Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
                    GpuFlow flow, const CallLimits& limits, std::string* error,
                    const std::function<void(const Memories&)>& move) {

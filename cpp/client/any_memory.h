@@ -16,8 +16,7 @@
 
 namespace kvstore {
 
-// DeviceUse holds the GPU of a call's blocks, and CUDA events for the work that the call must wait
-// for.
+// DeviceUse says which GPU the blocks are on, and which CUDA events to wait for before copying.
 struct DeviceUse {
   const Device* device = nullptr;
   std::vector<std::unique_ptr<DeviceEvent>> marks;

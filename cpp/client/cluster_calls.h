@@ -11,7 +11,8 @@ namespace kvstore {
 inline constexpr const char* kNoNodeAnswers =
     "no node of the cluster answers; kvstore stat shows them, kvstore node --master adds one";
 
-// A node gets half of the time that is left if there are `others` to fail over to.
+// Returns the time limits for a request to one node. If other nodes could take over (`others`),
+// this node gets only half of the remaining time.
 inline CallLimits share_of_time(CallLimits limits, bool others) {
   const Nanos now = monotonic_now();
   if (others && limits.deadline != kNever) {

@@ -26,7 +26,7 @@ void ClusterClient::use_gpu(const Device& device) {
   }
 }
 
-// The description groups the nodes that use the same GPU transfer method.
+// Describes how GPU blocks reach each node. Nodes that use the same method are listed together.
 std::string ClusterClient::gpu_path() {
   if (gpu_.load() == nullptr) return "";
   std::map<std::string, std::string> nodes_by_path;
@@ -63,8 +63,9 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// A node that is unreachable or older than wire version 3 is treated as empty. The result asks for
-// a resync whenever the set of answering nodes changes.
+// Merges the watch results of this host's nodes. A node that is unreachable or older than wire
+// version 3 is treated as empty. If the set of answering nodes has changed, the result's `resync`
+// flag tells the caller to query all its keys again.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -95,8 +96,8 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-// A key counts once, however many nodes hold it. If a node does not answer an unpin, the session's
-// pin there lasts until the session ends.
+// In the result, a key counts once, however many nodes hold it. If a node does not answer an unpin,
+// the block stays pinned on that node until this client's session ends.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
@@ -167,7 +168,7 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  // Requests may take until the call's deadline, but always get at least the match timeout.
+  // Even if the caller's deadline is near, allow the requests as much time as a prefix match gets.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});

@@ -44,8 +44,8 @@ class ClusterClient final : public Transport {
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
   std::vector<PathReport> paths() override;
-  // The next two settings are stored in the master's session, and node sessions copy them from
-  // there.
+  // The next two methods store their setting in this client's session with the master. The sessions
+  // with the nodes copy it from there.
   void begin_handovers() override { map_.master().hands_over.store(true); }
   void evict_by_lru(uint16_t before_wire) override { map_.master().evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
@@ -92,7 +92,7 @@ class ClusterClient final : public Transport {
   wire::Watched watch(Keys keys) override;
   std::vector<bool> exists(Keys keys) override { return matcher_.exists(keys); }
   std::vector<bool> match_each(Keys keys) override { return matcher_.match_each(keys); }
-  // A cluster lookup ignores `run`, and always stops at the first missing block.
+  // In a cluster, a lookup always stops at the first missing block, so the last argument is unused.
   std::shared_ptr<LeaseBatch> lookup(Keys keys, size_t skip, bool /*run*/) override {
     return reader_.lookup(keys, skip);
   }
@@ -137,7 +137,7 @@ class ClusterClient final : public Transport {
   ClusterMatcher matcher_{map_};
   ClusterReader reader_{map_};
   Loans loans_;
-  // This sum of node epochs identifies the set of nodes that answered the last watch().
+  // watched_ is a fingerprint (the sum of the epochs) of the nodes that answered the last watch().
   std::atomic<uint64_t> watched_{0};
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};

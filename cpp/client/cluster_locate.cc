@@ -13,8 +13,8 @@ namespace {
 
 // When the master does not answer, a lookup asks at most this many nodes directly.
 constexpr size_t kNodesAskedMax = 32;
-// A run of blocks is read from at most kReadersMax replicas, each of which serves at least
-// kReaderBlocksMin blocks.
+// A range of consecutive blocks is read from at most kReadersMax replicas, each of which serves at
+// least kReaderBlocksMin blocks.
 constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
 
 size_t random_below(size_t end) {
@@ -36,14 +36,14 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
   return blocks;
 }
 
-// Returns the master's time budget for a lookup. The budget is short if the nodes can be asked
-// instead, and grows with the master's last round trip. Returns nullopt if the master is down or
-// too slow for this call.
+// Returns how long to wait for the master when locating blocks. The wait is short if the client
+// could ask the nodes directly instead, and longer if the master's last reply was slow. Returns
+// nullopt if the master is down or too slow for this call.
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
-  // With no nodes known, the master gets the whole timeout. The exception is a match, which never
-  // waits for a server that is already unresponsive.
+  // If no nodes are known, only the master can answer, so wait for it for the whole timeout. A
+  // prefix match blocks the scheduler, however, so it never waits for an unresponsive master.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
@@ -51,8 +51,9 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   return turn;
 }
 
-// A miss reported by the nodes is checked with the master, because this client may not know every
-// node, and asks only some in a large cluster.
+// If the master is slow, the nodes are asked directly. Their answers can miss a stored block,
+// because this client may not know every node and asks only a limited number. After such a miss,
+// the master is therefore asked again.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
   Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
@@ -79,7 +80,7 @@ bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
          std::ranges::none_of(located->runs, is_held);
 }
 
-// Reports the hits that the master has counted but that are on nodes this client cannot reach.
+// Corrects the master's hit statistics when some matched blocks are on unreachable nodes.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;
   wire::ClientCounters client_counters;
@@ -92,13 +93,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Allow at least one more match timeout for connecting to nodes, because unmapping a dead node's
-  // pool may have used up the original one.
+  // Extend the deadline if necessary, so that there is time to connect to nodes. This call may have
+  // spent its whole timeout unmapping the shared memory of a dead node.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // Ask again without stopping at the first miss, since nodes that the master has not heard from
-    // may hold the missing blocks.
+    // Some nodes have not reported to this master yet, and may hold blocks that its index lacks.
+    // Ask the master again, this time also about the keys after the first miss.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -206,8 +207,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // Version 0 requests the full node list, because a master before wire version 4 reports disk ids
-  // only with that list.
+  // A map_version of 0 makes the master send its full node list. A membership request needs the
+  // nodes' disk ids, and masters older than wire version 4 send those only in the full list.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
@@ -221,10 +222,12 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
-  // settled_ is set after the members, so that no thread mistakes the cluster for empty.
+  // Set settled_ only after updating the node list. Otherwise another thread could take the old,
+  // empty list as final.
   settled_.store(located.settled);
   has_map_.store(true);
-  // A fast reply to a request without keys does not prove that real lookups are fast again.
+  // A request without keys is cheap for the master, so a fast reply must not erase the record that
+  // its lookups were slow.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -234,7 +237,7 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   return located;
 }
 
-// Asks the nodes directly which keys they hold, and merges their answers with the runs in `known`.
+// Asks the nodes directly which keys they hold, and adds the block locations given in `known`.
 std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> keys, bool run,
                                                    Nanos until, Members asked,
                                                    const std::vector<Run>& known) {
@@ -345,8 +348,9 @@ uint32_t ClusterMap::cached(const BlockKey& key) const {
                                                      : kUnknown;
 }
 
-// Chooses the nodes to read each run from, and caches that choice and the first missing block. A
-// long run is split among equally near replicas, unless it can be read through shared memory.
+// Chooses the node to read each block from, and records it in the location cache, along with the
+// first missing block. A long range of blocks is read from several equally near replicas in
+// parallel, unless shared memory is available.
 void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs) {
   expire();
   size_t at = 0;
@@ -357,7 +361,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Runs are not split if a holder speaks wire version 1, whose lease tickets cannot span nodes.
+    // Use a single replica if any of the nodes has wire version 1. Such a node cannot take part in
+    // a lease ticket that covers several nodes.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

@@ -1,4 +1,4 @@
-// This part of ClusterMap tracks the cluster's members and their speeds.
+// This part of ClusterMap tracks the cluster's nodes and their speeds.
 #include "client/cluster_map.h"
 
 #include <algorithm>
@@ -101,8 +101,8 @@ std::string ClusterMap::why_unknown() const {
               : master_->last_error());
 }
 
-// With a master before wire version 4, only a fresh list shows which nodes keep blocks across
-// restarts. Without such a list, assume that every node keeps them.
+// The list says which nodes keep their blocks across restarts. A master older than wire version 4
+// reveals that only on request, so if it has not answered, every node is assumed to keep them.
 MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
@@ -119,7 +119,8 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_re
     list.member_records = member_records->member_records;
     list.complete_in = member_records->complete_in;
     list.forgotten = member_records->forgotten;
-    // If another thread has installed a different list, mark this one incomplete to force a retry.
+    // Another thread may have updated the node list since this reply arrived. If so, mark the
+    // result as incomplete, which makes the caller retry.
     if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
@@ -179,11 +180,13 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
   return at == members_.end() || number == kUnknown || number == kNobody ? nullptr : *at;
 }
 
-// Nodes are identified by epoch, because a restarted master renumbers them. Nodes that a new master
-// has not heard from yet remain members.
+// Nodes are identified by epoch (a random per-process id), because a restarted master renumbers
+// them. A node stays in the client's list even if it has not yet reconnected to a new master.
 void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
   const uint64_t master = master_->epoch();
-  Members replaced;  // The old members' sessions close after the lock is released.
+  // This variable outlives the lock, so that sessions with dropped nodes are closed after
+  // unlocking.
+  Members replaced;
   const std::lock_guard lock(mutex_);
   const bool changed =
       located.map_version != asked_version && located.map_version != map_version_.load();
@@ -217,8 +220,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // A master that stores the membership durably lists every node that may return, so unlisted
-    // nodes can be dropped.
+    // Keep nodes that a new master does not list, since they may still reconnect to it. That is
+    // unnecessary if the master stores the membership durably, because its list is then complete.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -256,8 +259,8 @@ ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
   return member;
 }
 
-// Returns the members that the master has not heard from. They are dropped once none of them
-// answers this client, or after timing.cluster.master_doubt.
+// Returns the nodes that this client knows but that have not yet reported to the current master.
+// The client forgets these nodes once none of them answers, or after timing.cluster.master_doubt.
 ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
@@ -271,7 +274,8 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
   if (doubts && std::ranges::any_of(members, lives)) return members;
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
-  lock.unlock();  // The dropped members' sessions close outside the lock, with `members`.
+  // Unlock first, because destroying `members` closes the sessions with the dropped nodes.
+  lock.unlock();
   return {};
 }
 
@@ -331,7 +335,7 @@ std::string ClusterMap::last_error(Member& member) {
 }
 
 // Returns whether nothing listens at the node's address, which means that its process has ended. A
-// new process at that address would be a different member.
+// new process at that address would count as a different node.
 bool ClusterMap::is_dead(Member& member) {
   const std::lock_guard lock(member.mutex);
   return member.client != nullptr &&

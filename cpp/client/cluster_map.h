@@ -33,14 +33,14 @@ namespace kvstore {
 
 class ClusterMap {
  public:
-  // A Member represents one run of a node's process. A restarted node is a new Member.
+  // A Member represents one node process in the cluster. A restarted node is a new Member.
   struct Member {
     wire::ClusterNode node;  // `node`, `route` and `host` never change once they are set.
     wire::Route route{};
     uint64_t host = 0;
     std::atomic<bool> suspect{false};  // A suspect node is unresponsive or draining.
     // `keeps` means that the node's blocks may survive a restart. `fenced` means that the node may
-    // have missed removals, and must not be read.
+    // have missed block removals, and must not be read.
     std::atomic<bool> keeps{false}, fenced{false};
     std::atomic<uint32_t> busy{0};  // `busy` counts this client's running calls to the node.
     Speed puts, gets;
@@ -50,7 +50,7 @@ class ClusterMap {
     std::shared_ptr<NodeClient> client;
     // The node is not reported as unreachable again before this time. `mutex` guards the field.
     Nanos complains_at = 0;
-    // The last master that listed the node had this epoch. ClusterMap::mutex_ guards the field.
+    // listed_by identifies the last master that listed this node. ClusterMap::mutex_ guards it.
     uint64_t listed_by = 0;
 
     NodeLoad load() const;
@@ -60,7 +60,7 @@ class ClusterMap {
     mutable std::mutex load_mutex_;
     NodeLoad load_;
   };
-  // Busy counts one call in progress on a member for as long as it is in scope.
+  // While a Busy object exists, it adds one to the node's count of running calls.
   struct Busy {
     explicit Busy(Member& at) : member(at) { member.busy.fetch_add(1); }
     ~Busy() { member.busy.fetch_sub(1); }
@@ -77,8 +77,8 @@ class ClusterMap {
   struct Run {
     size_t blocks = 0;
     Members holders;
-    Members on_disk;    // These holders must first promote the blocks from SSD.
-    Members readers{};  // The read is split into equal shares among these holders.
+    Members on_disk;    // These nodes have the blocks only on SSD.
+    Members readers{};  // Each of these nodes serves an equal share of the read.
     Members late{};     // These nodes may hold the blocks too, but have just timed out.
 
     size_t blocks_per_reader() const {
@@ -99,18 +99,18 @@ class ClusterMap {
   // ---- members
   NodeSession& master() const { return *master_; }
   Members members() const;
-  // Returns null if no member has this number, and for kUnknown and kNobody.
+  // Returns null if no node has this number, and for kUnknown and kNobody.
   MemberPtr member(uint32_t number) const;
   size_t size() const;
   // Returns whether the master and all nodes support this wire version.
   bool all_speak(uint16_t version) const;
   bool is_local(const Member& member) const { return member.host == host_; }
-  // The next two methods return the deadline for a match, and for a call with the given limits.
+  // match_wait() returns the deadline for a prefix match. wait_of() derives one from `limits`.
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
-  // Fetches the membership, for a call that must not miss a new node. The master gets the whole
-  // timeout.
+  // Fetches the current node list, for calls that must reach every node. Only the master knows the
+  // list, so this method waits for it for the whole timeout.
   std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
                                                 const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
@@ -129,10 +129,11 @@ class ClusterMap {
   // Waits until the node list is known, and throws system_error if that fails.
   void require_known(const Deadline& wait, const char* consequence);
   std::string why_unknown() const;  // REQUIRES: known() is false.
-  // Waits until one of the members answers, all are considered down, or the deadline passes.
+  // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // Fetches the nodes' loads from the master if they are over a second old, or if no node is known
-  // to have space for `bytes` without evicting blocks that the adaptive policy retains.
+  // Fetches the nodes' memory usage from the master if the cached figures are over a second old. It
+  // also fetches them if no node seems able to store `bytes` without evicting blocks that the
+  // adaptive policy wants to keep.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   // Returns whether the master's index is complete, that is, all nodes have reported.
   bool settled() const { return settled_.load(); }
@@ -148,34 +149,36 @@ class ClusterMap {
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    std::span<const BlockKey> prefix;  // These keys precede the requested keys in their chain.
+    // These are the keys of the prompt's earlier blocks, before the requested ones.
+    std::span<const BlockKey> prefix;
   };
   using Counted = std::optional<Match>;
-  // Finds the nodes that hold each key. With `run`, it stops at the first missing block. If
-  // `counted` is set, the master includes the call in its hit ratio, and its adaptive policy learns
-  // from it.
+  // Finds the nodes that hold each key. If the `run` flag is set, the search stops at the first
+  // missing block. The `counted` argument marks the call as a prefix match, which the master uses
+  // for its hit statistics and adaptive eviction policy.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
-  // Returns true only if the master is certain that no node holds the block. No node is contacted,
-  // so the caller may have a request to a node in flight.
+  // Returns true only if the master is certain that no node holds the block. Only the master is
+  // contacted, so this method is safe to call while waiting for a node's reply.
   bool is_new(const BlockKey& key, const Deadline& wait);
   // locate_groups() matches all KV groups in one request to the master. It returns nullopt if the
-  // caller must fall back to per-key calls. If question.counted is set, `runs` locates this rank's
-  // shards of the first group.
+  // caller must fall back to per-key calls. If the request counts in the hit statistics, `runs`
+  // says which nodes hold the first KV group's blocks for the given tensor-parallel rank.
   struct Grouped {
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };
   std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
                                        std::span<const BlockKey> prefix);
-  // Locates every key. If the master is slow and asking the nodes leaves blocks missing, the master
-  // is asked again with more time.
+  // Locates every key. If the master is slow, the nodes are asked directly. If blocks are still
+  // missing then, the master is asked again with a longer timeout.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
   // Returns whether a block was recently found only on nodes that this client cannot reach.
   bool is_cut_off() const { return monotonic_now() < cut_off_until_.load(); }
-  // Returns the holder to read from, or null if all are in `failed`.
+  // Chooses the replica to read from. Returns null if all replicas are in the `failed` list.
   MemberPtr choose(const Run& run, const Members& failed, const MemberPtr& previous) const;
-  // Returns the members in the order in which a put should try them. `key` is its first new key.
+  // Returns the nodes in the order in which a put should try them. `key` is the key of the first
+  // block to be written.
   Members targets(const BlockKey& key, uint64_t bytes = 0) const;
 
   // ---- The location cache maps a key to a node's number, kNobody or kUnknown.
@@ -241,9 +244,9 @@ class ClusterMap {
   mutable std::mutex mutex_;
   // mutex_ guards the members below, except for the atomic location cache.
   Members members_;
-  Members unheard_;  // The current master has not yet heard from these members.
+  Members unheard_;  // The current master has not yet heard from these nodes.
   uint64_t master_epoch_ = 0;
-  // This field and the next two come from the same wire::Located reply as members_.
+  // These three fields are copied from the master's reply whenever members_ is replaced.
   uint64_t member_records_ = 0;
   bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;

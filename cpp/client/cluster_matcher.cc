@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Builds a match result from the locations of one rank's shards. `held_max` is the number of
-// leading blocks that all ranks have.
+// Builds a match result from the block locations of one tensor-parallel rank. The match is capped
+// at `held_max`, the number of leading blocks that are stored for every rank.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -39,8 +39,8 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
       return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
   }
-  // The fallback locates each rank's shards separately. The request that counts in the hit
-  // statistics goes last, so that it can carry the prefix length that all ranks share.
+  // Fall back to one request per tensor-parallel rank. Only the last request counts in the hit
+  // statistics, because only then is it known how many blocks the other ranks have.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
@@ -82,7 +82,7 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
           most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
           lacks = most < run.blocks;
         } catch (const std::system_error&) {
-          // Skip the node. The master's explanation will report it as unavailable.
+          // Skip the node. The master is asked below why the match ended, and reports the outage.
           continue;
         }
       }

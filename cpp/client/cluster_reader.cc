@@ -11,23 +11,26 @@ namespace {
 
 // Smaller reads are not worth extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// A lease that spans nodes has one ticket for each piece. The ticket's low 16 bits hold the index
-// of the piece, and the next 16 bits hold the index of the last piece.
+// A lease that spans nodes consists of pieces, each on one node and with its own ticket (an id that
+// lets another process use the lease). A ticket's low 16 bits hold the index of its piece, and the
+// next 16 bits hold the index of the last piece.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
-// Returns the byte count for measuring a node's speed. A read that timed out counts all requested
-// bytes. A read that waited for the engine returns 0, because the delay was not the node's.
+// Returns how many bytes of a read to count when measuring the node's speed. After a timeout, all
+// requested bytes count. If the read had to wait for the engine's GPU work, the result is 0, so
+// that the node is not blamed for the delay.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
   if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
 }
 
-// ClusterLeases combines the leases from all nodes that a run of blocks is spread over.
+// ClusterLeases combines the leases that one lookup has taken on several nodes.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
-    ClusterMap::MemberPtr member;  // The member is null if the leases come from a ticket.
+    // `member` is null if the leases were obtained by redeeming a ticket instead of by a lookup.
+    ClusterMap::MemberPtr member;
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
     size_t first = 0;  // The piece starts at this index of the combined batch.
@@ -41,12 +44,13 @@ struct ClusterLeases : LeaseBatch {
     bytes += leases->bytes;
   }
   std::vector<Piece> pieces;
-  std::vector<BlockKey> keys;  // There are no keys if the leases come from a ticket.
+  // `keys` is empty if the leases were obtained by redeeming a ticket instead of by a lookup.
+  std::vector<BlockKey> keys;
 };
 using LeasePiece = ClusterLeases::Piece;
 
-// An empty batch must not be downcast, because NodeClient may have created it before the server
-// turned out to be a master.
+// An empty batch may not be a ClusterLeases, so it must not be downcast. Until the first handshake
+// shows that the server is a master, lookups go to a NodeClient, which returns its own batch type.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
@@ -58,7 +62,7 @@ void at_nodes(size_t count, bool parallel, const std::function<void(size_t)>& wo
   for (size_t i = 0; i < count; ++i) work(i);
 }
 
-// Copies a piece's blocks into this process. Returns false unless all of them came intact.
+// Copies the blocks leased on one node into this process. Returns whether all arrived intact.
 bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos deadline) {
   std::vector<std::vector<uint8_t>> copies;
   Memories blocks;
@@ -76,10 +80,10 @@ bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 
 // ---- get ---------------------------------------------------------------------------------------
 
-// Sources says which items to read from which node in one round of a get.
+// The Sources struct says which blocks to read from which node in one attempt of a get.
 struct ClusterReader::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
-  std::vector<size_t> left;  // These items are left for the next round.
+  std::vector<size_t> left;  // These blocks are left for the next attempt.
   bool others = false;       // If set, there may be other nodes to fail over to.
 };
 
@@ -137,8 +141,9 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // An uncached key between two keys on the same node is probably on that node too. Request it now,
-  // because promoting its neighbours from SSD could evict it before the next round.
+  // If a block's location is unknown but the blocks on both sides are on one node, guess that node.
+  // Waiting for the master's answer is risky: promoting the neighbouring blocks from SSD could
+  // evict this block in the meantime.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -304,8 +309,8 @@ bool ClusterReader::has_local_node() {
   });
 }
 
-// A client with a local node expects views to work, so blocks placed on other hosts are copied into
-// this process.
+// Zero-copy views need shared memory. A client with a node on its own host expects views to work
+// wherever the blocks were placed, so blocks on other hosts are copied into this process.
 bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {

@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // PartOfRequest builds a request for a subset of a put's blocks.
-// REQUIRES: in a chain, the items are consecutive.
+// REQUIRES: if whole.chain is set, the block indices in `items` are consecutive.
 struct PartOfRequest {
   PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
     if (items.size() == whole.lengths.size()) return;
@@ -38,12 +38,15 @@ struct ClusterGrants : GrantBatch {
   void take_statuses() {
     for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
   }
-  std::shared_ptr<NodeClient> home;  // `home` is null if all blocks are already stored.
+  // `home` is the node that granted the slots, or null if all blocks are already stored.
+  std::shared_ptr<NodeClient> home;
   std::shared_ptr<GrantBatch> at_home;
-  std::vector<size_t> granted;  // Item i of `at_home` is item granted[i] of the whole put.
+  // Block i of the `at_home` batch is block granted[i] of the whole put.
+  std::vector<size_t> granted;
 };
 
-// The first copy determines a put's outcome. Further replicas affect only its `visible` flag.
+// Merges one node's result into the put's outcome. A block's status comes from its first replica;
+// further replicas affect only the `visible` flag.
 void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
@@ -94,16 +97,16 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // The blocks were not new, so stop assuming that for a while. Each wrong guess forces a long
-    // prefix to be registered again.
+    // The put wrongly guessed that its blocks were not stored yet, so stop guessing for a while. A
+    // wrong guess is costly for a long prompt, whose prefix keys must be sent to the nodes again.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
 }
 
-// Guesses whether a chain is new. If so, the put reserves slots while it asks the master, which
-// saves a round trip. A wrong guess sends no bytes but may evict blocks needlessly, so only small
-// puts qualify.
+// Guesses whether the put's blocks are not stored yet. If so, the put reserves slots on a node
+// while it checks the guess with the master, which saves a round trip. After a wrong guess, the
+// reservation may have evicted blocks for nothing, so only small puts guess.
 bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
@@ -118,8 +121,8 @@ bool ClusterWriter::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// Chooses nodes for the new blocks and sends them there. reserve() sets `in_parts`, which places
-// only one copy, on a single node.
+// Chooses nodes for the new blocks and sends them there. If `in_parts` is set, as it is for
+// reserve(), all blocks go to a single node and no further replicas are written.
 PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
@@ -144,7 +147,7 @@ PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const 
   return std::move(put.outcome);
 }
 
-// Tries one node after another until the items have their replicas. Returns false if the put
+// Tries one node after another until every block has enough replicas. Returns false if the put
 // assumed that the blocks were new and the master did not confirm it.
 bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   const PutRequest& request = put.request;
@@ -175,8 +178,8 @@ bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   return true;
 }
 
-// Sends the step's leading items to one node. Returns nothing if the node does not answer, or
-// already has its share of the chain.
+// Sends one node as many of the step's blocks as it may take. Returns nullopt if the node does not
+// answer, or is already nearly filled by this prompt's blocks.
 std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::Step& step,
                                                   const MemberPtr& member) {
   const auto client = map_.client_of(*member);
@@ -218,8 +221,9 @@ void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallL
                             "stat lists the nodes' addresses");
 }
 
-// Finds the blocks that must be written. In a chain, those are all blocks from the first missing
-// one on. Stored blocks are marked as used, and their nodes learn the desired replica count.
+// Finds the blocks that must be written. For a prompt's consecutive blocks, that is everything from
+// the first missing block on. Blocks that are already stored are marked as used, and the desired
+// replica count is sent to their nodes.
 ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& request,
                                                              LongPrefix* prefix,
                                                              const CallLimits& limits) {
@@ -263,8 +267,9 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// Asks the master to replicate the blocks now; the nodes' reports would trigger the copies later
-// anyway. Tenants may not send this request, because the index has the keys of all tenants.
+// Asks the master to create the missing replicas now. This only speeds things up, since the master
+// would notice them later anyway. A client with a tenant token may not send the request, because
+// the master's index also contains other tenants' keys.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
@@ -290,9 +295,9 @@ std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
   }
 }
 
-// Returns the nodes to try for an item. A draining node is included only if the request names it or
-// no other node is healthy. A short extension of a long chain prefers the nodes of the previous
-// put, because each additional holder costs every later put a message.
+// Returns the nodes to try for a block. A draining node is included only if the request names it or
+// no other node is healthy. A few blocks appended to a long prompt preferably go where the previous
+// put went, because every later put must send a message to each node that holds part of the prompt.
 ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t item,
                                               const LongPrefix* prefix, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
@@ -317,8 +322,9 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many of the items a node should get. One chain must not fill a node: background
-// eviction would drop its last blocks there, leaving a gap before the blocks on the next node.
+// Returns how many of the blocks a node should get. One prompt must not fill a node completely. The
+// node would evict the last blocks that it received, and the gap would make the rest of the prompt,
+// stored on the next node, useless.
 size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));

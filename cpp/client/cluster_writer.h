@@ -1,6 +1,6 @@
-// ClusterWriter puts blocks into a cluster. An existence check finds the new blocks, and
-// PutPlacement chooses their nodes. Blocks that are already stored get missing replicas by copies
-// between nodes, so that the first writer's bytes are preserved.
+// ClusterWriter puts blocks into a cluster. It checks which blocks are new, and PutPlacement
+// chooses nodes for them. If a stored block has too few replicas, the nodes copy it among
+// themselves, so that all replicas have the first writer's bytes.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -37,12 +37,12 @@ class ClusterWriter {
   using LongPrefix = LongPrefixes<ClusterMap>::LongPrefix;
   // An ExistenceCheck records which of a put's blocks the cluster already stores.
   struct ExistenceCheck {
-    std::vector<size_t> fresh;  // These items are new and must be written.
+    std::vector<size_t> fresh;  // The blocks at these indices are new and must be written.
     std::vector<BlockKey> under_replicated_keys;
     // `replicas` is the lowest replica count among the stored blocks, capped at the desired count.
     uint32_t replicas = 0;
   };
-  // `prefix` is null unless the put's prefix is long.
+  // `prefix` is null unless the put appends to a prefix of at least kLongChainBlocks blocks.
   ExistenceCheck check_existence(const PutRequest& request, LongPrefix* prefix,
                                  const CallLimits& limits);
   bool expects_new(const PutRequest& request);
@@ -51,8 +51,8 @@ class ClusterWriter {
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   Members targets(const PutRequest& request, size_t item, const LongPrefix* prefix,
                   const CallLimits& limits);
-  // place() has the placement logic that put() and reserve() share. It calls `send` to send some of
-  // the items to one node.
+  // place() has the placement logic that put() and reserve() share. Its `send` callback sends some
+  // of the blocks to one node.
   using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
                                         std::span<const size_t>, const CallLimits&)>;
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
@@ -73,8 +73,8 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // expects_new() returns true only after this many puts have found all their blocks new. Racing
-  // threads may lose a count, which only shifts when the guessing starts.
+  // A put guesses that its blocks are not stored yet only after that was true for this many earlier
+  // puts. Racing threads may miscount, which merely changes when the guessing starts.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;

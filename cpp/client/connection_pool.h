@@ -14,8 +14,8 @@ class ConnectionPool {
  public:
   using Links = std::vector<std::unique_ptr<Link>>;
 
-  // Returns an idle connection on the path that `paths` picks, or null. With `check`, it discards
-  // connections that the node has closed.
+  // Returns an idle connection on the preferred network path, or null. If `check` is set,
+  // connections that the node has closed are discarded.
   std::unique_ptr<Link> take_idle(const NetworkPaths* paths, std::optional<size_t> path,
                                   bool check) {
     for (std::unique_ptr<Link>& link : paths == nullptr ? std::span(idle_).first(0) : idle_) {
@@ -29,11 +29,11 @@ class ConnectionPool {
       at = idle_.erase(at);
       if (!check || link->idle_and_alive()) return link;
     }
-    // Close an idle connection on another path, so that a new one stays within the connection
-    // limit.
+    // The caller will now open a connection. If the pool is at its limit, make room by closing an
+    // idle connection on another network path.
     if (!idle_.empty() && idle_.size() + num_in_use_ >= kConnectionsMax) {
-      // The ping confirms the replies received, so the node keeps the leases granted on this
-      // connection.
+      // Acknowledge the last reply before closing. Otherwise the node would assume that the reply
+      // was lost, and release the leases granted in it.
       idle_.front()->ping();
       idle_.erase(idle_.begin());
     }

@@ -6,7 +6,7 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  // Lost connections stay open until the node has received the Sever message.
+  // Keep the failed connections open until the node has received Sever, the request to close them.
   std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
@@ -26,7 +26,8 @@ bool Exchange::fail_over() {
     send(message);
     receive(&severed_);
   }
-  // The node refused the failover, not the caller's request, so report a lost connection.
+  // A refusal here applies to the failover message. The caller's own request was not refused, so
+  // report a lost connection instead.
   if (io_ == Io::kRefused) io_ = Io::kLost;
   sent_ = sent;
   served_ = severed_.served >= last_request;

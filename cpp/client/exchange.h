@@ -10,8 +10,9 @@ namespace kvstore {
 // Threads: an Exchange belongs to one thread.
 class Exchange {
  public:
-  // Takes a connection from the session, on `path` if that is up. `check` skips connections that
-  // the node has closed; a caller that retries anyway can save that cost.
+  // Borrows a connection from the session, preferably on the given network path. If `check` is set,
+  // connections that the node has closed are skipped. A caller that retries on failure does not
+  // need the check.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
            std::optional<size_t> path = std::nullopt)
       : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
@@ -59,8 +60,9 @@ class Exchange {
   //   3. The node replies with the number of the last request that it received in full on A.
   //   4. If that is 6, the request is safe to resend. If it is 7, was_served() recovers the reply.
   bool fail_over();
-  // After a failover, returns false if the last request should be sent again. Otherwise either its
-  // reply is in `answer`, or the exchange has failed.
+  // After a failover, recovers the reply to the interrupted request. Returns false if the caller
+  // should resend the request. If it returns true, either the reply is in `answer` or the exchange
+  // has failed.
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;
@@ -76,7 +78,8 @@ class Exchange {
   }
   void moved(Flow flow, uint64_t bytes);  // Updates the path's byte count and measured rate.
 
-  // Acknowledges the last reply. A node that sent it zero-copy holds the slots until then.
+  // Acknowledges the last reply. After a zero-copy send, the node cannot reuse the blocks' memory
+  // until this acknowledgement arrives.
   void confirm() {
     if (ok()) connection_.link->ping();
   }

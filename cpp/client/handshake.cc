@@ -7,9 +7,9 @@
 
 namespace kvstore {
 
-// Tries each candidate address with a share of the timeout. Among masters, it starts with the one
-// that answered last. For a node, known-good addresses come first, followed by those that a master
-// has listed.
+// Tries the server's addresses in turn, giving each a share of the timeout. With several masters,
+// the most recently working one comes first. With a node, addresses that have worked before come
+// first, followed by its other addresses.
 Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failure* failure) {
   bool resolved = false;
   std::vector<Address> all = each_master(options_.masters, wait, &resolved);
@@ -35,13 +35,13 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      // The next handshake starts at the front of the list, where working addresses will be.
+      // Start the next handshake at index 0, because addresses that have worked are listed first.
       if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }
     masters ? ++master_turn_ : ++path_turn_;
     refused = refused || failure->io == Io::kRefused;
-    // A timeout on one address means that the node may still be alive.
+    // If any address timed out, report a timeout overall, since the node may only be slow.
     slow = slow || (!masters && failure->io == Io::kTimedOut);
     sum.nobody_listens = sum.nobody_listens && failure->nobody_listens;
     sum.detail += (sum.detail.empty() ? "" : "; ") + failure->text();
@@ -81,10 +81,10 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   return {};
 }
 
-// Switches to the node's unix socket to share memory. The node behind the socket must have the same
-// epoch, since names and addresses do not prove identity. Returns false if the handshake should be
-// retried later instead of using TCP: the node is slow, or is busy and has shared its memory
-// before.
+// Switches to the node's unix socket, which shared memory requires. The node's epoch (its random
+// id) is checked, since another node could own the socket. Returns false if the caller should retry
+// later rather than fall back to TCP: after a timeout, or if a node that shared memory before has
+// too many connections.
 bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous,
                                      const Deadline& wait, Failure* failure) const {
   Address near;
@@ -125,7 +125,8 @@ Link::Wanted Handshaker::data_connection(const Address& address, const Id& sessi
   return wanted;
 }
 
-// The namespace's secret salt is sent only if the peer refuses wire version 2 and later.
+// Opens the control connection. Wire version 1 needs the namespace's secret salt, so newer versions
+// are tried first, and the salt is sent only if the server refuses them.
 std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadline& wait,
                                                Failure* failure) const {
   SaltedNamespace* const salted = options_.salted.get();

@@ -13,7 +13,7 @@ struct Handshake {
   std::unique_ptr<Link> control;  // The connection is null if the handshake failed.
   Address address;                // Data connections go to this address.
   bool shares_memory = false;
-  std::string reason;  // The reason explains why memory is not shared.
+  std::string reason;  // `reason` explains why shared memory is not in use.
   std::shared_ptr<RemoteMemory> remote_memory;
 };
 

@@ -26,7 +26,8 @@ std::string shown(std::string text) {
 
 Link::Wanted Link::without_namespace(const Address& address, const Token& token) {
   Wanted wanted{address, token, {}};
-  // OWN_NAMESPACES in kvstore/spec.py lists this internal namespace.
+  // Every handshake must name a namespace, so use an internal one (see OWN_NAMESPACES in
+  // kvstore/spec.py).
   wanted.hello.record = wire::kRecordOfTools;
   wanted.hello.part_bytes = 1;
   return wanted;
@@ -52,8 +53,8 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Fai
   if (failure->io == Io::kRefused) {
     failure->detail = link->refusal_;
     failure->why = link->why_;
-    // A server that has not loaded the token revocations yet refuses tenants only temporarily, so
-    // treat the refusal as retryable.
+    // A server refuses all tenant tokens until it has loaded the list of revoked tokens. That
+    // refusal is temporary, so report it as a lost connection, which is retried.
     if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
       failure->io = Io::kLost;
   } else {
@@ -83,8 +84,8 @@ Io Link::greet(const Wanted& wanted, const Deadline& wait) {
                    ? "the node wants a token; pass token=pathlib.Path(FILE), or --token-file FILE"
                    : "the node's token is another; token= takes the secret itself, or the "
                      "pathlib.Path of its file";
-    // An empty proof reveals no secret, and lets the server distinguish a wrong token from a
-    // disconnect.
+    // Send an empty authentication proof, so that the server sees a token mismatch rather than a
+    // plain disconnect. An empty proof reveals nothing about the token.
     if (challenge.version >= 3) say(wire::Proof{}, wait);
     return Io::kRefused;
   }
@@ -177,14 +178,16 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
-// Detects a stall by missing TCP acknowledgements. A connection that is only receiving expects
-// none, so it sends a ping when traffic stops.
+// Returns whether the connection has stalled, that is, sent data gets no TCP acknowledgement. A
+// connection that only receives has nothing to be acknowledged, so it sends a ping when the
+// incoming data stops.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  // The ping does not confirm the last reply if its payload may still be in flight.
+  // A ping also acknowledges replies. Leave out the last reply if it has a payload, which may not
+  // have fully arrived.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
     ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.

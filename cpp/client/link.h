@@ -43,7 +43,8 @@ class Link final : StallWatch {
     wire::Hello hello;  // open() fills in the nonce.
     // If not zero, the connection fails with kRefused unless the server has this epoch.
     uint64_t only_epoch = 0;
-    Nanos stall = 0;  // This stall timeout (see watch()) also limits the time to connect.
+    // The connection fails if connecting or a TCP acknowledgement takes this long (see watch()).
+    Nanos stall = 0;
     Via via{};
   };
   // Returns connection options for nodes and tools, which need no namespace of their own.
@@ -63,15 +64,16 @@ class Link final : StallWatch {
   std::vector<Descriptor>& descriptors() { return descriptors_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
-  // If a step has timed out or was cancelled, returns the time of the last successful send or
-  // receive. Otherwise returns zero.
+  // Returns since when the server has been silent, or zero if no send or receive has timed out or
+  // been cancelled.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
   // ---- connections to a node with several network paths
   // Assigns the connection to a path, and reports the path's number to the node.
   void take_path(size_t path, uint8_t number);
   size_t path() const { return path_; }
-  // Makes a step fail with kLost if TCP acknowledges nothing for `stall`. Zero disables the check.
+  // Makes sends and receives fail with kLost if no TCP acknowledgement arrives within the `stall`
+  // timeout. Zero disables the check.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
   // Checks an idle connection. One call sends a ping, and a later call returns true if that ping is

@@ -1,14 +1,16 @@
-// LongPrefixes marks a chain's prefix as used, on every node that holds part of it, when a put
-// extends the chain. Otherwise the prefix would be evicted first, and the new blocks would be
-// useless.
+// When a put appends blocks to a stored prefix, LongPrefixes marks that prefix as used on every
+// node that holds part of it. Otherwise the prefix would be evicted first, and the new blocks would
+// be useless.
 //
-//   1. A put skips a long prefix. The client locates the prefix once, and registers with each
-//      holder the keys stored there (node/registered_prefixes.h).
-//   2. The next put that extends the chain sends each holder only the id of its registration.
-//   3. If a holder no longer knows the id, or the entry has expired, the client repeats step 1.
+//   1. A put appends to a prefix of many blocks. The client locates the prefix once, and sends each
+//      node the keys that it holds, which the node remembers under an id
+//      (node/registered_prefixes.h).
+//   2. The next put that extends the prompt sends each node only that id.
+//   3. If a node no longer knows the id, or the cached locations have expired, the client repeats
+//      step 1.
 //
-// A short prefix is touched key by key, as is every prefix if any server is older than wire version
-// 4.
+// For a short prefix, or if any server is older than wire version 4, every put sends all the
+// prefix's keys instead of an id.
 // Threads: all methods are thread-safe. One put owns a LongPrefix from touch_long() to keep().
 #pragma once
 
@@ -31,7 +33,7 @@ class LongPrefixes {
   using MemberPtr = typename Map::MemberPtr;
   struct LongPrefix {
     struct Holder {
-      uint64_t id = 0;    // The node's share of the prefix is registered under this id.
+      uint64_t id = 0;    // Later puts send the node this id instead of the keys of the prefix.
       size_t blocks = 0;  // The node is known to hold this many blocks of the prefix.
       bool took_last_put = false;
     };
@@ -43,7 +45,7 @@ class LongPrefixes {
       const auto found = holders.find(member);
       return found == holders.end() ? Holder() : found->second;
     }
-    // Records a node's reply to its part of a put.
+    // Records how many of a put's blocks one node has stored, and the id of the extended prefix.
     void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
       const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
       if (held > 0 || holders.contains(member))
@@ -53,20 +55,21 @@ class LongPrefixes {
 
   explicit LongPrefixes(Map& map) : map_(map) {}
 
-  // Marks a long prefix as used before a put. Does nothing and returns nullopt for a short prefix.
+  // Marks the prefix that a put appends to as recently used. Does nothing and returns nullopt if
+  // the prefix has fewer than kLongChainBlocks blocks.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Adds keys to the prefix registered with a node, and marks them as used. Returns which of them
-  // the node holds.
+  // Appends keys to the prefix that a node remembers for later puts, and marks them as used.
+  // Returns which of the keys the node holds.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // Marks an unregistered prefix as used after a put. Skips the node at the address `except`, where
-  // the put has already done so.
+  // Marks a prefix as used after a put, by sending all its keys to their nodes. The node at the
+  // address `except` is skipped, because the put itself has marked the blocks there.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  // The limit applies to each of the two generations of cached prefixes.
+  // The prefix cache consists of a current and an older map, each with at most this many entries.
   static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
@@ -79,7 +82,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Shortens the prefix's expiry, so that its holders are located again soon, but not on every put.
+  // Makes the prefix's cached locations expire soon. Expiring them at once could cause a new lookup
+  // on every put.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -94,11 +98,12 @@ class LongPrefixes {
 
   Map& map_;
   std::mutex mutex_;
-  // The prefixes are cached by chain_id() in two generations. mutex_ guards both maps.
+  // These maps cache recent and older prefixes by chain_id(). mutex_ guards both.
   std::unordered_map<uint64_t, LongPrefix> prefixes_, older_prefixes_;
 };
 
-// Caps the deadline at the match timeout, so that a slow node cannot use up the put's time.
+// Limits a request to the short timeout of a prefix match, so that a slow node cannot use up the
+// put's time.
 template <class Map>
 CallLimits LongPrefixes<Map>::brief(const CallLimits& limits) const {
   CallLimits own = limits.for_chunk();
@@ -142,8 +147,9 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
   return register_prefix(request.keys.first(request.skip), limits);
 }
 
-// Registers the prefix with its holders. The node with the last block is tried first: it often has
-// the whole prefix, which saves looking up every key on the master.
+// Sends the prefix's keys to the nodes that hold them, so that later puts can send just an id. The
+// node with the last block is tried first: it often has the whole prefix, which saves looking up
+// every key on the master.
 template <class Map>
 auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
@@ -204,7 +210,8 @@ void LongPrefixes<Map>::keep(LongPrefix prefix, const PutRequest& request) {
 
 // ---- unregistered prefixes ---------------------------------------------------------------------
 
-// The location cache knows only one holder per block, so the master is asked if there are replicas.
+// Every replica must be marked as used. The location cache knows only one node per block, so with
+// replication the locations come from the master.
 template <class Map>
 void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
                                     const CallLimits& limits) {

@@ -51,7 +51,8 @@ void MaintenanceThread::work() {
       continue;
     }
     next->running = true;
-    next->due = kNever;  // A wake() during the round resets `due` to zero, so it is not lost.
+    // Reset `due` before running the callback, so that a concurrent wake() is not overwritten.
+    next->due = kNever;
     num_silent_running_ += next->silent ? 1 : 0;
     lock.unlock();
     const State state = next->round();

@@ -19,15 +19,17 @@ namespace kvstore {
 
 class MaintenanceThread {
  public:
-  // Each round reports whether its session is idle, has work left, or has an unresponsive server.
+  // A session's maintenance callback returns whether the session is idle, has work left, or has an
+  // unresponsive server.
   enum class State : uint8_t { kIdle, kPending, kSilent };
 
   ~MaintenanceThread();  // REQUIRES: every session has been removed.
-  // Runs `round` periodically, never twice at once. Throws system_error if a thread cannot be
-  // started.
+  // Runs the `round` callback periodically, never twice at once. Throws system_error if a thread
+  // cannot be started.
   void add(const void* session, std::function<State()> round);
-  void wake(const void* session);    // Makes the session's next round due immediately.
-  void remove(const void* session);  // Unregisters the session once its running round has ended.
+  void wake(const void* session);  // Runs the session's callback as soon as possible.
+  // Unregisters the session, after waiting for its callback if that is running.
+  void remove(const void* session);
 
  private:
   static constexpr size_t kThreadsMax = 4;

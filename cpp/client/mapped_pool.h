@@ -25,9 +25,9 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns the process's mapping of the pool, or null with errno set. The `headers` file
-  // identifies one run of the node, so a pool is mapped again after a warm restart. Old page locks
-  // could refer to pages freed in between.
+  // Returns this process's mapping of the pool, or null with errno set. A restarted node has a new
+  // `headers` file and gets a new mapping, even if it kept its pool. The old mapping is not reused,
+  // because its page-locked pages may have been freed during the restart.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);

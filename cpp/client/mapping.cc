@@ -25,8 +25,8 @@ bool holds(const Descriptor& file, uint64_t bytes) {
   return (fcntl(file.fd(), F_GET_SEALS) & F_SEAL_SHRINK) != 0;
 }
 
-// Frees a dead node's pages now, since unmapping frees them only after the last client has done so.
-// If the node was OOM-killed, the kernel would otherwise kill an engine next.
+// Frees a dead node's shared memory now, instead of when the last client unmaps it. If the node was
+// OOM-killed and its memory stayed allocated, the kernel would kill an inference engine next.
 void free_pages(uint8_t* memory, uint64_t bytes) {
   for (uint64_t at = 0; at < bytes; at += kMapStepBytes)
     madvise(memory + at, std::min(kMapStepBytes, bytes - at), MADV_REMOVE);
@@ -90,7 +90,7 @@ void Mapping::pin_for(const Device& device) {
 uint64_t Mapping::generation(uint32_t slot) const {
   if (slot >= header_bytes_ / sizeof(SlotHeader)) return 0;
 #ifndef __SANITIZE_THREAD__  // ThreadSanitizer does not support fences.
-  // The fence orders the caller's copy of the block before the read of the generation.
+  // The caller must finish copying the block before the slot's generation is read to detect reuse.
   std::atomic_thread_fence(std::memory_order_acquire);
 #endif
   if (pages_unneeded()) return 0;  // The dead node's pages may already have been freed.
@@ -102,11 +102,11 @@ bool Mapping::populate(uint64_t backed, const std::function<bool()>& interrupted
   std::atomic<uint64_t>& populated = pool_->populated;
   for (uint64_t done = populated.load(); done < backed && !interrupted() && !node_ended();) {
     const uint64_t step = std::min(kMapStepBytes, backed - done);
-    // Populating for reading also creates writable entries, at a quarter of the cost of populating
-    // for writing. Errors are ignored, since missing pages fault in on first use.
+    // MADV_POPULATE_READ also makes these pages writable, at a quarter of the cost of
+    // MADV_POPULATE_WRITE. Errors are ignored, since missing pages fault in on first use.
     madvise(memory() + done, step, MADV_POPULATE_READ);
-    // If the node died during this step, the step may have reallocated freed pages, so free them
-    // again.
+    // If the node has just died and its pages were freed, the madvise() above may have allocated
+    // them again. Free them once more.
     if (pages_unneeded()) free_pages(memory() + done, step);
     if (populated.compare_exchange_strong(done, done + step)) done += step;
   }

@@ -1,13 +1,13 @@
 // Mapping gives a client access to the shared memory of a node on the same host.
 //
 // Reads and writes use one mapping, whose page tables are filled only after the first copy, so a
-// client that only matches does not pay for them. Views use a second, read-only mapping, which is
-// faulted in on demand.
+// client that only looks up prefixes does not pay for them. Views use a second, read-only mapping,
+// which is faulted in on demand.
 //
 // Threads: all methods are thread-safe.
-// Ownership: it owns the mapping of the slot headers, and shares the MappedPool. Blocks held by a
-// hit or view stay readable after the node dies. If there are none, a dead node's pages are freed
-// at once (see SegmentTail).
+// Ownership: a Mapping owns the mapping of the slot headers, and shares the MappedPool. When the
+// node dies, its pages are freed at once, unless a client still holds a lookup result or zero-copy
+// view that needs them (see SegmentTail).
 #pragma once
 
 #include <atomic>
@@ -24,8 +24,8 @@ namespace kvstore {
 
 class Mapping {
  public:
-  // Maps the node's memory, or returns null and sets `error`. A separate thread calls `node_ended`
-  // when the node exits, unless the node runs kvstore 0.2 or older.
+  // Maps the node's memory, or returns null and sets `error`. A separate thread runs the
+  // `node_ended` callback when the node exits, unless the node runs kvstore 0.2 or older.
   static std::shared_ptr<Mapping> map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error);
@@ -47,8 +47,8 @@ class Mapping {
     return extent.offset <= bytes() && extent.bytes <= bytes() - extent.offset;
   }
 
-  // Pre-faults the first `backed` bytes, which the node has allocated, so that copies take no page
-  // faults. Returns true once nothing in the pool is left to pre-fault.
+  // Pre-faults the pool, so that copies take no page faults. `backed` is the number of bytes that
+  // the node has allocated so far. Returns true once nothing is left to pre-fault.
   bool populate(uint64_t backed, const std::function<bool()>& interrupted);
   bool needs_populating() const { return used_.load() && pool_->populated.load() < bytes(); }
 

@@ -12,10 +12,13 @@ namespace {
 
 constexpr unsigned kRestDoublings = 5;  // The delay between probes grows to 8 s.
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
-constexpr double kTrialBytes = 512 << 10;  // A path with an unknown rate gets a slice of this size.
-// A worker takes half of its remaining share at a time, until the share is this small.
+// A network path of unknown speed is first given this many bytes, to measure it.
+constexpr double kTrialBytes = 512 << 10;
+// Each worker thread transfers half of its remaining bytes at a time. Below this size, it transfers
+// all the rest at once.
 constexpr double kLastSliceBytes = 1 << 20;
-// A slice should take at most this long, which limits the delay if its path slows down.
+// Each slice of a transfer is sized to take at most this long, so that little data is held up if a
+// network path slows down.
 constexpr double kSliceTime = 50 * kMillisecond;
 
 size_t index_of(Flow flow) { return static_cast<size_t>(flow); }
@@ -131,7 +134,8 @@ void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// A spare path has no number, so its failures are not blamed on a node address that may still work.
+// The number tells the node which of its addresses a path uses. A fallback path reports none, so
+// that its failure is not blamed on an address that may still work.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -251,7 +255,8 @@ void NetworkPaths::moved(size_t path, Flow flow, uint64_t bytes, Nanos took) {
   NetworkPath& one = paths_[path];
   one.bytes[index_of(flow)] += bytes;
   if (bytes < kMeasuredBytesMin) return;
-  // Averaging times instead of rates gives one slow slice a large weight.
+  // Average the time per byte rather than the rate, so that one slow transfer lowers the estimate
+  // sharply.
   const double before = fresh_rate(one, flow);
   const double time = static_cast<double>(took + 1) / static_cast<double>(bytes);
   one.rate[index_of(flow)] = before == 0 ? 1 / time : 2 / (time + 1 / before);
@@ -271,13 +276,13 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
                           : paths_.emplace_back(NetworkPath{.address = address, .is_spare = true});
 }
 
-// On TCP one lost packet can look like a stall, so the path is probed at once and only a second
-// failure logs a warning. An RDMA path warns at the first failure, because its NIC retransmits by
-// itself and its probe is slow.
+// A TCP path is probed again at once and logs a warning only at its second failure, because one
+// lost packet can look like a stall. An RDMA path warns at its first failure, because the NIC has
+// already retried and a probe would take long.
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // The fault may be at the node's end, so probe the idle spare path to the same address too.
+  // The node's own NIC may have failed, so also probe the fallback path to the same address.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
@@ -310,7 +315,8 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // Probe the spare paths again, because the last path is kept up even if it does not work.
+  // A fallback path stays marked as up, even if broken, while no other path works. Now that this
+  // path works, probe the fallback paths again.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
@@ -335,7 +341,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    // Paths that are up are probed last, so that a replacement is ready if one of them fails.
+    // Probe these paths after the ones that are down. If one of these fails, a recovered path may
+    // then be ready to replace it.
     if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;
@@ -392,7 +399,7 @@ Slicer::Slice Slicer::next(size_t worker) {
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
-    // Stop using a slow path if the others would finish before it has moved one item.
+    // Stop using a slow path if the others would finish before it has moved one block.
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }

@@ -6,9 +6,9 @@
 //   2. A path that stalls goes down, and "rests" for a backoff period.
 //   3. Another successful probe brings it up again.
 //
-// Calls use the nearest paths that are up. A spare path is not one of the chosen pairs, and is used
-// only while all of those are down. One TCP path is always up: as a last resort, a spare that is
-// not bound to any NIC.
+// Calls use the working paths whose NICs are nearest to the GPU or CPU. Fallback ("spare") paths
+// are used only while all regular paths are down. One TCP path always counts as up: as a last
+// resort, one for which the kernel chooses the NIC.
 // Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
 
@@ -26,8 +26,8 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class NetworkPaths {
  public:
-  // Creates the TCP paths. `control` has completed a handshake at `dialled`, so its path starts as
-  // up.
+  // Creates the TCP paths. The control connection has already reached the node at the `dialled`
+  // address, so that path needs no probe before use.
   NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home);
   // Creates one RDMA path for each NIC. All of them may be down at once, since TCP is the fallback.
   NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home);
@@ -36,8 +36,8 @@ class NetworkPaths {
   size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::Wanted* wanted) const;
   uint8_t number(size_t path) const;  // Returns the path's index in the node's address list.
-  // Periodically pairs NICs and addresses again, since a NIC that was down may have come back. The
-  // new pairs are adopted if they use more NICs.
+  // Periodically recomputes which local NIC serves which of the node's addresses, since a NIC that
+  // was down may have come back. The new assignment is adopted if it uses more NICs.
   // REQUIRES: only one thread calls this method at a time.
   void choose_again();
   // Lists the NICs that serve more than one address, for use in a warning.
@@ -60,8 +60,9 @@ class NetworkPaths {
 
   // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // Marks a path as down. Returns false, and leaves it up, if it is the last TCP path and is not
-  // bound to a NIC. With `permanent`, the delay between probes grows to minutes.
+  // Marks a path as down. The last TCP path stays up if the kernel chooses its NIC, because there
+  // is no further fallback; the result is then false. If `permanent` is set, the delay between
+  // probes grows to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
@@ -76,12 +77,13 @@ class NetworkPaths {
     Address address;
     uint8_t number = wire::kNoPath;
     std::string name = address.text();  // A path is named after the node's address or NIC.
-    std::string nic{};  // The local NIC of an unbound path is known only after the path has worked.
+    // If the kernel chooses the local NIC, its name is known only once a connection has succeeded.
+    std::string nic{};
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    // If set, the path is up but still needs a probe, for example because a handshake tests only
-    // small packets.
+    // If set, the path is in use but should still be probed. For example, a successful handshake
+    // does not prove that large packets get through.
     bool is_unchecked = false;
     bool up = false, proven = false, warned = false, unreported = false;
     // This failure count sets the backoff. It resets after a long healthy period.
@@ -92,15 +94,16 @@ class NetworkPaths {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // `ahead` counts the bytes assigned to this path beyond those of the least loaded path,
-    // weighted by rate.
+    // For load balancing, `ahead` measures how much more work this path has been given than the
+    // least loaded path. Work is measured in bytes, scaled by the path's speed.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.
   void adopt(std::vector<NicChoice> choices);
   // Returns the path to `address` that lets the kernel choose the NIC, or null.
   NetworkPath* unbound(const Address& address);
-  // Returns the unbound path to `address`, adding it as a spare if there is none.
+  // Returns the path to `address` for which the kernel chooses the NIC. If there is none, it is
+  // added as a fallback path.
   NetworkPath& add_unbound(const Address& address);
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t path) const;
@@ -121,7 +124,7 @@ class NetworkPaths {
   std::vector<NetworkPath> paths_;
 };
 
-// Slicer divides the items of one transfer among workers, each of which uses one path. It sizes
+// Slicer divides the blocks of one transfer among workers, each of which uses one path. It sizes
 // slices by the path's rate and the remaining work, so that all workers finish at about the same
 // time.
 // Threads: next() is thread-safe.

@@ -1,9 +1,8 @@
 // choose_nics() pairs the NICs of this host with the addresses of a node.
 //
-// A NIC can serve an address if the kernel routes the address through it (by destination or by
-// source address), or if both are in one flat subnet. Each address gets one such NIC, and each NIC
-// that the user listed gets one address. No NIC gets a second address that an unused NIC could
-// serve.
+// A local NIC can reach an address if the kernel has a route through that NIC (by destination or
+// source address), or if both are in one subnet. Every address gets a NIC, and every NIC that the
+// user listed gets an address. Addresses share a NIC only if no unused NIC can reach them.
 // Threads: any thread may call it. Every call queries the kernel; nothing is cached.
 #pragma once
 
@@ -15,7 +14,7 @@ namespace kvstore {
 struct NicChoice {
   size_t address = 0;    // `address` is an index into the node's address list.
   Via via{};             // An empty `via` lets the kernel choose the route.
-  std::string nic{};     // This local NIC has the source address in `via`.
+  std::string nic{};     // `nic` is the name of the local NIC.
   bool is_usual = true;  // If set, the kernel would choose the same NIC for an unbound socket.
 };
 // Returns the chosen pairs, sorted by address index.

@@ -17,7 +17,7 @@
 namespace kvstore {
 namespace {
 
-// The data paths rely on one checksum for each part of a block.
+// Checks that the node has sent the right number of checksums for a block of this length.
 bool has_parts(const wire::LeasedBlock& block) {
   return !block.held || (block.length > 0 && block.part_bytes > 0 &&
                          block.parts.size() == (block.length - 1) / block.part_bytes + 1);
@@ -94,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// Unstaged GPU blocks stay on the shared-memory path even if the session loses shared memory during
-// the call, because TCP cannot access GPU memory.
+// Chooses the data path for the blocks. TCP cannot access GPU memory, so a direct GPU transfer must
+// not switch to TCP, even if the session loses its shared memory during the call.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -104,7 +104,7 @@ DataPath& NodeClient::path_for(const Memories& blocks) const {
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
-  // A cluster client may have connected to this node after the GPU was announced.
+  // In a cluster, this node may have been connected only after the application called use_gpu().
   use_gpu(call->device());
   return !path().takes_gpu(call->device(), range);
 }
@@ -120,8 +120,8 @@ wire::Chained NodeClient::chain(wire::Chain message, const CallLimits& limits) {
   return answered ? answer : wire::Chained();
 }
 
-// Builds the Reserve message. First registers a long prefix with the node, unless the caller has
-// done so or the node already knows it.
+// Builds the Reserve message. If the put appends to a prefix of many blocks, the message refers to
+// that prefix by an id. The prefix's keys are sent beforehand if the node does not know the id.
 wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallLimits& limits) {
   wire::Reserve message;
   if (request.has_long_prefix() && session_->wire_version() >= 4) {
@@ -155,7 +155,8 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                                 : put_from_gpu(*this, request, blocks, limits);
 }
 
-// A staged write uses one chunk for all blocks, since it covers only one layer of one engine step.
+// If GPU blocks must be staged in host memory, they are all staged at once. That takes little
+// memory, because a write covers only one layer of one engine step.
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
@@ -178,11 +179,12 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // An inline Put never waits for space, so blocks that found none are retried with reserve, write
-  // and commit.
+  // A single-message Put never waits for space, so blocks that did not fit are retried with
+  // separate reserve, write and commit steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  again.after.reset();  // The first put extended the registered prefix, so its id is stale.
+  // The first attempt appended blocks to the prefix, so the prefix id in `after` is out of date.
+  again.after.reset();
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
     Status& status = outcome.statuses[first + i];
@@ -291,7 +293,8 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
     if (limits.deadline != kNever)
       message.wait_ns = std::min(timing.call.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;
-    // The node waits at most room_slice for space, so allow that plus time for the round trip.
+    // The node waits at most timing.call.room_slice for free memory, so allow that plus time for
+    // the round trip.
     Nanos until = monotonic_now() + timing.call.room_slice + session_->options().timeout;
     if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.call.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
@@ -521,7 +524,7 @@ std::shared_ptr<RemoteLeases> NodeClient::lease(std::span<const BlockKey> keys, 
 
 std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, size_t skip,
                                                bool run) {
-  // After a miss there is nothing to lease, so no request is sent.
+  // After a match that found nothing, there are no keys to lease, so no request is sent.
   if (skip == keys.size()) return leases_of({}, 0);
   Io failed = Io::kDone;
   // If the node does not answer, the batch is empty.
@@ -600,8 +603,8 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
-  // A node before wire version 5 cannot limit prefetching, so only count the blocks. The node
-  // promotes them when they are read.
+  // A node older than wire version 5 cannot throttle prefetching, so skip the prefetch and only
+  // count the stored blocks. They are loaded from SSD when they are read.
   if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)

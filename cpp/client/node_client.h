@@ -20,14 +20,14 @@ namespace kvstore {
 
 class NodeClient;
 
-// RemoteGrants and RemoteLeases record the incarnation of the session that created them, because
-// they become invalid when the session is replaced.
+// Grants and leases become invalid if a reconnection starts a new session. RemoteGrants and
+// RemoteLeases therefore record their session's number, the `incarnation`.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
 };
 struct RemoteLeases : LeaseBatch {
   uint64_t incarnation = 0;
-  std::vector<Checksums> parts;      // This vector owns the checksums that the items point to.
+  std::vector<Checksums> parts;      // This vector owns the checksums of the leased blocks.
   std::shared_ptr<Mapping> mapping;  // The mapping is null unless memory is shared.
   bool viewed = false;
 };
@@ -63,7 +63,8 @@ class DataPath {
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
-  // Returns whether read() accepts a strided, part-aligned range for these blocks.
+  // Returns whether read() accepts this strided range, given that it is aligned to the blocks'
+  // checksummed parts.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
   // Returns whether the leases are still valid, or nullopt if only the node knows.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
@@ -141,7 +142,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
   Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
-  // Creates a ticket with the given name. A node of wire version 1 chooses its own name instead.
+  // Creates a ticket, an id with which another process can use the leases. The id is `name`, except
+  // that a node of wire version 1 chooses its own.
   Id ticket(LeaseBatch& leases, const Id& name);
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
@@ -155,8 +157,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
     require_handshake();
     throw_not_a_cluster();
   }
-  // Sends the operation and returns the raw reply. The caller must check Applied::lasts, which is
-  // false if a restart could undo the change.
+  // Sends the operation and returns the raw reply. The caller must check the reply's `lasts` flag,
+  // which is false if a node restart could undo the change.
   wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
                           PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override;
@@ -164,7 +166,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   SessionPins::Pinned pin(KeySpan keys, size_t* count, PinLimit limit);
   // Marks the blocks as used, and returns how many the node holds, or zero if it does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
-  // Registers or refreshes a long prefix. Returns an empty reply if the node does not answer.
+  // Asks the node to mark a prompt's prefix as used and to remember its keys for later puts.
+  // Returns an empty reply if the node does not answer.
   wire::Chained chain(wire::Chain message, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
   uint32_t raise_upsert_counter(uint32_t to);  // Returns the counter's new value.
@@ -196,7 +199,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
   PutOutcome commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                        Status otherwise);
-  // Builds a put's outcome from the result of committing its first `end` items.
+  // Builds a put's outcome from the node's reply to the commit of blocks [0, end).
   PutOutcome finish_put(RemoteGrants& grants, size_t end, Io io, wire::PutDone done);
   std::shared_ptr<RemoteLeases> lease(std::span<const BlockKey> keys, size_t skip, bool run,
                                       const Deadline& wait, Io* failed, bool view = false,
@@ -266,7 +269,8 @@ wire::HitStatsReply ask_hit_stats(NodeSession& session);
 
 Status status_of(Io io);
 wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwise);
-// Returns how long a node may wait for its SSD; the reply needs the rest of the time.
+// Returns how long a node may wait for its SSD: three quarters of the remaining time, which leaves
+// a quarter for sending the reply.
 inline Nanos ssd_wait(const Deadline& wait) {
   return std::max<Nanos>(0, wait.deadline - monotonic_now()) / 4 * 3;
 }

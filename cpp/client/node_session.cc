@@ -35,8 +35,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     if (!session->install(std::move(opened), failure)) return nullptr;
   } else {
     if (options.wait || failure->io == Io::kRefused) return nullptr;
-    // Mark a cluster node that timed out as late instead of down, so that calls with longer
-    // timeouts wait for it.
+    // If a cluster node's handshake timed out, treat the node as slow rather than down. Calls with
+    // longer timeouts then still wait for it.
     if (options.member && failure->io == Io::kTimedOut) {
       session->health_.on_timeout(began, monotonic_now());
       session->health_.on_probe();
@@ -55,7 +55,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // A timeout closes the control connection, so wait the full time if releases still need it.
+  // If the Leave request times out, the control connection is closed. Use the full timeout if that
+  // connection is still needed to release open views or queued leases.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -79,8 +80,8 @@ void NodeSession::end() {
     ending_.store(true);
     changed_.notify_all();
     maintenance_->remove(this);
-    // Send pending aborts before closing. A node may handle a reservation after its client has
-    // left, and would then hold the slots forever.
+    // Send the queued put aborts before closing. A slow node may process a Reserve request after
+    // this client has left, and without the abort it would never free the reserved slots.
     std::unique_lock lock(mutex_);
     // Reset the circuit breaker for a last attempt, since the maintenance thread no longer probes
     // the node.
@@ -143,7 +144,8 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    // A lease can keep this callback alive longer than the session and the maintenance thread.
+    // An open lease keeps the mapping and this callback alive, so the maintenance thread may
+    // already be gone.
     if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
@@ -316,8 +318,9 @@ void NodeSession::note_timeout(Nanos since) {
   if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
 
-// Returns false if the node is still unresponsive. The first probe is short, because
-// MaintenanceThread limits the threads spent on unresponsive nodes only after a probe has failed.
+// Probes the node, and returns false if it is still unresponsive. The first probe has a short
+// timeout. Until that probe fails, MaintenanceThread treats the node as healthy, so long probes of
+// frozen nodes could occupy all its threads.
 bool NodeSession::probe() {
   Deadline wait = maintenance_wait();
   {
@@ -468,8 +471,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
 
 std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return nullptr;
-  // A long silence also fails the path: one that drops only large packets still acknowledges pings,
-  // so it never looks stalled.
+  // Mark the network path as failed if it has stalled, or if a reply is long overdue. The second
+  // check catches a path that drops only large packets, where the small pings still get through.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
@@ -496,14 +499,15 @@ std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
 void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
   // A lease from an earlier session has already ended.
   if (incarnation != incarnation_.load()) return;
-  // A release without a reply could be lost when a path fails, so the maintenance thread sends it
-  // and waits for the reply.
+  // With several network paths, a fire-and-forget release could be lost in a failover. Let the
+  // maintenance thread send the release and wait for an acknowledgement.
   if (tcp_paths() != nullptr) {
     queue_release(lease, incarnation);
     return wake_maintenance();
   }
   if (!silent()) {
-    // Any Python thread may release a view at any time, so the timeout is short.
+    // Use a short timeout, because dropping a zero-copy view can run this code on any Python
+    // thread.
     Exchange exchange(*this,
                       {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
@@ -563,7 +567,7 @@ MaintenanceThread::State NodeSession::upkeep() {
     path_upkeep_.leave_failed();
     path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
-    // The timeout is capped, so that a frozen master cannot delay this thread's failover for long.
+    // Use a short timeout, because this thread must be free to switch masters if this one freezes.
     if (released)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;

@@ -44,7 +44,8 @@ class NodeSession {
   }
   bool by_lru() const { return wire_version() < lru_before_wire.load(); }
   std::atomic<uint16_t> lru_before_wire{0};
-  std::atomic<uint32_t> block_tokens{0};  // Matches report this number of tokens per key.
+  // Prefix matches send this block size, in tokens, for the server's hit statistics.
+  std::atomic<uint32_t> block_tokens{0};
 
   // ---- results of the last handshake
   uint64_t incarnation() const { return incarnation_.load(); }
@@ -54,12 +55,12 @@ class NodeSession {
   uint64_t epoch() const;
   Address address() const;
   bool shares_memory() const { return shares_memory_.load(); }
-  // Explains why memory is not shared or the handshake failed. The text is empty otherwise.
+  // Explains why shared memory is not in use, or why the handshake failed. Otherwise returns "".
   std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // The next two methods return null if that incarnation of the session has ended or uses another
-  // transport.
+  // The next two methods return null if the session uses another transport, or if a reconnection
+  // has replaced the session that `incarnation` identifies.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
   // Returns null unless there is a choice of TCP paths to the node.
@@ -101,8 +102,8 @@ class NodeSession {
     pending_releases_.add({{}, lease, incarnation});
   }
   void queue_abort(const Id& attempt, uint64_t incarnation);
-  // Queues client counters for sending. Set `cut_off` if a node was just unreachable, so that
-  // missing blocks are attributed to that cause.
+  // Queues this client's hit statistics for sending to the server. Set `cut_off` if a node was
+  // recently unreachable, so that the misses are attributed to the outage.
   void queue_counters(wire::ClientCounters client_counters, bool cut_off);
   void send_counters(const Deadline& wait);
 
@@ -111,8 +112,9 @@ class NodeSession {
   void use_gpu(const Device& device);
   const Device* gpu() const { return gpu_.load(); }
 
-  void leave(bool views_open);  // Gives up all grants and leases except those of views.
-  void end();                   // Closes the session. Several threads may call it at once.
+  // Gives up all reserved slots and leases, except the leases of open zero-copy views.
+  void leave(bool views_open);
+  void end();  // Closes the session. Several threads may call it at once.
 
  private:
   friend class Exchange;
@@ -149,7 +151,7 @@ class NodeSession {
   Link::Wanted data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
-  // upkeep() is one round of the maintenance thread, and the methods after it are its steps.
+  // The maintenance thread calls upkeep() periodically. The methods after it are its steps.
   MaintenanceThread::State upkeep();
   bool probe();
   void unmap_retired();

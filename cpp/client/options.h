@@ -17,7 +17,7 @@ namespace kvstore {
 enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
 
 // SaltedNamespace describes a namespace with a secret salt. From wire version 2 on, the server gets
-// only the digest and a record without the salt.
+// only the namespace's hash and a description that omits the salt.
 struct SaltedNamespace {
   std::string digest;
   std::string public_record;
@@ -40,18 +40,19 @@ struct ClientOptions {
   bool wait = true;                       // If false, the node may come up after connect().
   unsigned replicas = 1;                  // In a cluster, each block is put on this many nodes.
   Placement placement = Placement::kAge;  // In a cluster, this policy chooses a put's nodes.
-  // In a cluster, reads carry this host_id(), which nodes use to detect hot blocks.
+  // In a cluster, each read sends this id of the client's host, so that nodes can detect hot
+  // blocks.
   uint64_t reader = 0;
   bool member = false;  // If set, the node belongs to a cluster.
   // If set, the cluster node runs on this host, so falling back to TCP logs a warning.
   bool on_this_host = false;
   std::vector<Address> paths{};     // A cluster node with several addresses has them listed here.
   std::vector<std::string> nics{};  // The client prefers these local NICs.
-  Fabrics fabrics{};                // connect() opens the fabrics if the transport is UCX.
-  bool masters_in_order = false;    // If false, a random master is tried first.
+  Fabrics fabrics{};              // With the UCX transport, connect() stores the UCX contexts here.
+  bool masters_in_order = false;  // If false, a random master is tried first.
 
-  // Without `wait`, connect() waits only for the match timeout, and the maintenance thread keeps
-  // trying.
+  // If the `wait` option is off, connect() returns after a short timeout, and the maintenance
+  // thread keeps trying to connect.
   Nanos connect_timeout() const {
     return wait ? std::max(timeout, timing.session.connect) : locate;
   }

@@ -28,10 +28,11 @@ constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
 constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
-// A zero-copy reply needs an extra confirmation message, which pays off only from this size on.
+// The client must acknowledge a zero-copy reply with an extra message, so zero-copy is used only
+// for replies of at least this size.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// At most this many blocks are sent ahead of their grant, so that the unread Granted reply fits
-// into the socket's buffer.
+// A put may send up to this many blocks before it reads the reply to its Reserve request. The limit
+// ensures that the unread reply fits into the socket's buffer.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
@@ -40,7 +41,7 @@ constexpr uint64_t kPipelineBytes = 4096;
 // checksummed while it is in the CPU cache.
 class Payload {
  public:
-  // A Block selects bytes [first, end) of a stored block. They start at `offset` in `memory`.
+  // A Block maps bytes [first, end) of a stored block to the caller's `memory`, from `offset` on.
   struct Block {
     const BlockMemory* memory;
     uint64_t first;
@@ -52,7 +53,7 @@ class Payload {
 
   bool finished() const { return at_ == blocks_.size(); }
   size_t block() const { return at_; }  // Returns the index of the first incomplete block.
-  // Returns the pieces of the next slice, as a span into this object.
+  // Returns the iovecs for the next system call. This object owns them.
   std::span<iovec> next() {
     slice_.clear();
     pieces_.clear();
@@ -76,7 +77,8 @@ class Payload {
     given_ = pieces_;
     return given_;
   }
-  // Calls use(block, part, checksum) for each part that ends in the slice that next() gave.
+  // Checksums the bytes that next() last returned. A block has one checksum per fixed-size part,
+  // and the `use` callback receives (block, part, checksum) for each completed part.
   template <class Use>
   void check(Use&& use) {
     for (size_t i = 0; i < slice_.size(); ++i) {
@@ -98,7 +100,8 @@ class Payload {
   struct alignas(64) Bounce {
     uint8_t bytes[kSliceBytes];
   };
-  // Gathered describes bytes that arrive in the bounce buffer and must be scattered to the caller.
+  // A Gathered entry describes bytes that arrive in the bounce buffer and must then be scattered
+  // into the caller's memory.
   struct Gathered {
     MemoryCursor theirs;
     std::span<const uint8_t> ours;
@@ -141,9 +144,9 @@ class Payload {
   uint32_t crc_ = 0;
 };
 
-// Returns whether the node should send zero-copy. If it runs on the same kernel, as in another
-// container, the kernel then copies straight from the pool's pages, which is slow for some target
-// alignments.
+// Returns whether to ask the node for a zero-copy send. If the node shares this kernel (in another
+// container, say), the kernel copies directly from the node's pool into `targets`. That copy is
+// slow if the targets are badly aligned.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
@@ -168,7 +171,8 @@ uint64_t bytes_of(const GrantBatch& grants, std::span<const uint32_t> items, Byt
   return bytes;
 }
 
-// Sends a Write and its payload and notes the checksums; it does not wait for the reply.
+// Sends a Write message with the blocks' bytes, and records their checksums. Does not wait for the
+// reply.
 bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_t> items,
                  const Memories& blocks, ByteRange range, const CallLimits& limits,
                  bool unasked = false) {
@@ -191,8 +195,9 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
   return exchange.ok();
 }
 
-// Receives one Blocks reply into `blocks`, at `offset` of each, and adds it to `outcome`, whose
-// statuses begin as kOk. The reply must begin within `exchange.wait`, and end within `copy_wait`.
+// Receives one reply, writes each block's bytes at `offset` in its destination, and records the
+// results in `outcome`. The caller must initialise the statuses to kOk. The reply's header must
+// arrive by `exchange.wait`, and its payload by `copy_wait`.
 void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
                     uint64_t offset, const Deadline& copy_wait, GetOutcome* outcome) {
   wire::Blocks answer;
@@ -272,8 +277,9 @@ class TcpPath final : public DataPath {
                          });
   }
 
-  // The master has reported these blocks as new, so sending them before the grant is rarely wasted.
-  // The grant arrives during the send, and nothing is committed without it.
+  // Sends the blocks without waiting for the node to grant slots. The bytes are rarely sent in
+  // vain, because the master has said that the blocks are not stored yet. The commit still waits
+  // for the grant.
   std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
                                         const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
@@ -297,7 +303,8 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // Wait for space before committing, or the put's later blocks would evict its earlier ones.
+      // Some blocks did not fit. Wait for space before committing any block, because committed
+      // blocks could be evicted to make room for the rest of this put.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -377,7 +384,7 @@ class TcpPath final : public DataPath {
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
-      // Reporting a corrupt block requires a lease, and a Get holds none, so take one.
+      // A corrupt block can be reported only under a lease, so lease the block first.
       Io io = Io::kDone;
       const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
       if (leases->id == 0) continue;
@@ -405,13 +412,14 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  // One Read requests the same range of every block, so strided reads need blocks of equal length.
+  // A Read message asks for the same range of every block, so strided reads need blocks of equal
+  // length.
   bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
     return common_length(leases) >= range.stride;
   }
 
  private:
-  // Sends the commit right after a Write of `bytes` bytes, and then reads both replies.
+  // Sends the commit without waiting for the reply to the preceding Write, then reads both replies.
   static void commit_behind(Exchange& exchange, const RemoteGrants& grants, uint64_t bytes,
                             const CallLimits& limits, wire::PutDone* done) {
     wire::Written written;
@@ -455,9 +463,9 @@ class TcpPath final : public DataPath {
     return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
   }
 
-  // Zeroes `to_send` for blocks that the node already holds, so that any number of them fit into
-  // one chunk. If the request fails, the sizes stay unchanged, and the next chunk reports the
-  // failure.
+  // Asks the node which blocks it already holds, and sets their sizes in `to_send` to zero, so that
+  // they do not count towards a chunk's size limit. Errors are ignored here, because sending the
+  // next chunk reports them.
   void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
                  const CallLimits& limits) {
     wire::Held answer;
@@ -475,7 +483,7 @@ class TcpPath final : public DataPath {
     size_t items, workers = 1;
     // `paths` is null unless the transfer uses several network paths.
     std::shared_ptr<NetworkPaths> paths{};
-    std::vector<size_t> worker_paths{};  // Each worker uses the path at its index.
+    std::vector<size_t> worker_paths{};  // Worker i uses network path worker_paths[i].
   };
   Spread spread_of(Flow flow, uint64_t bytes, size_t items) const {
     static const size_t cores = std::max(1U, std::thread::hardware_concurrency() / 2);
@@ -495,7 +503,7 @@ class TcpPath final : public DataPath {
     return spread;
   }
 
-  // Calls work(first, count, path) for each slice of the items, in parallel.
+  // Calls work(first, count, path) for each slice of the blocks, in parallel.
   void run(const Spread& spread,
            const std::function<void(size_t, size_t, std::optional<size_t>)>& work) {
     const size_t items = spread.items, shares = spread.workers;
@@ -512,8 +520,8 @@ class TcpPath final : public DataPath {
     });
   }
 
-  // Fills the blocks with one pipelined request per range. request(first, room, range) builds the
-  // message for the blocks from `first` on, whose destination sizes are in `room`.
+  // Reads the blocks with one pipelined request per byte range. The `request` callback builds each
+  // message from the index of the first block, the sizes of the destinations, and the range.
   template <class MakeRequest>
   GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
                    const CallLimits& limits, MakeRequest&& request) {
@@ -525,7 +533,8 @@ class TcpPath final : public DataPath {
     run(spread, [&](size_t first, size_t count, std::optional<size_t> path) {
       const auto own = std::span(blocks).subspan(first, count);
       GetOutcome part;
-      // The reply timeout starts only now, because this slice may have waited for a thread.
+      // Start the reply timeout only now, because this task may have been waiting for a free
+      // thread.
       Deadline wait = copy_wait;
       wait.deadline = std::min(wait.deadline, client_.reply_wait(limits).deadline);
       Exchange exchange(session_, wait, true, path);

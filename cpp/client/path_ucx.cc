@@ -29,20 +29,21 @@
 namespace kvstore {
 namespace {
 
-// When a transfer is spread over several paths, the target size of a round is at least this.
+// A transfer over several RDMA paths is split into chunks, whose target size is at least this.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is one fill of the staging buffer. It holds `range` of items [first, end), or some whole
-// parts of a single item that is larger than the buffer.
+// A Round is the data that passes through the staging buffer at one time: the given byte range of
+// blocks [first, end). A block that is larger than the buffer takes several rounds, split at
+// checksum boundaries.
 struct Round {
   size_t first, end;
   ByteRange range;
-  uint64_t offset;  // The round starts at this offset in the caller's memory for the block.
+  uint64_t offset;  // The bytes start at this offset in the caller's memory for the block.
   uint64_t bytes;
 };
 
-// Splits a transfer into rounds. `sizes` has the size of each item's range, or zero to skip the
-// item.
+// Splits a transfer into rounds that each fit into a staging buffer. sizes[i] is the number of
+// bytes to transfer of block i, or zero to skip that block.
 template <class PartBytes>
 std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRange range,
                                      size_t paths, PartBytes&& part_bytes_of) {
@@ -66,14 +67,16 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
   return rounds;
 }
 
-// Returns the extents of a block whose range is at `offset` of the staging buffer. The bytes before
-// the range are never touched.
+// Returns extents that map a block's byte range to `offset` in the staging buffer. If the range
+// does not start at byte 0, a placeholder extent, which is never accessed, covers the earlier
+// bytes.
 Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
   return {{0, range.first}, {offset, bytes}};
 }
 
-// Adds the reads that bring a leased block's range to `target`, and returns its size.
+// Appends the RDMA reads that copy a byte range of a leased block to `target`. Returns the number
+// of bytes.
 uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
                    std::vector<RemoteMemory::Piece>* pieces) {
   const uint64_t end = range.end(block.length);
@@ -88,7 +91,8 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// Stores the checksums that the node has computed for `range` of the granted items, in item order.
+// Records the checksums that the node has computed for the written blocks. The list is in block
+// order, and covers only `range` of each block.
 void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
                     GrantBatch* grants) {
   auto next = checksums.begin();
@@ -101,16 +105,16 @@ void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64
   }
 }
 
-// Routing chooses the RDMA path for each round of one call. After two path failures, the rest of
-// the call uses TCP.
+// Routing chooses the RDMA path for each chunk of one put or get. After two path failures, the rest
+// of the call uses TCP.
 // Threads: run() is thread-safe.
 class Routing {
  public:
   Routing(NodeSession& session, RemoteMemory& to, Flow flow)
       : remote_memory(to), session_(session), flow_(flow) {}
 
-  // Calls move(path, wait, &on_gpu), and retries on another path if the path fails. The last resort
-  // is TCP, for which `path` is nullopt.
+  // Runs the `move` callback on an RDMA path, and retries on another path if that one fails. The
+  // last resort is TCP, for which the callback gets nullopt as its path.
   template <class Move>
   Io run(uint64_t bytes, const Deadline& wait, Move&& move) {
     while (const auto path =
@@ -157,8 +161,8 @@ class UcxPath final : public DataPath {
                          : lanes + remote_memory->gpus();
   }
 
-  // Strided reads are staged, because on this path only the CPU can extract a rank's attention
-  // heads from whole blocks.
+  // A strided read, which selects one rank's attention heads, must go through host memory. UCX
+  // fetches whole blocks, and only the CPU code can extract the heads from them.
   bool takes_gpu(const Device& device, ByteRange range) override {
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
@@ -218,7 +222,7 @@ class UcxPath final : public DataPath {
     outcome.revoked = remote_memory == nullptr && !blocks.empty();
     if (remote_memory == nullptr) return outcome;
     Routing routing(session_, *remote_memory, Flow::kIn);
-    std::atomic<Io> failed{Io::kDone};  // After one round has failed, the others are not tried.
+    std::atomic<Io> failed{Io::kDone};  // After one chunk has failed, the others are not tried.
     std::atomic<bool> revoked{false};
     overlap(split_into_rounds(outcome.bytes, range, paths,
                               [&](size_t i) { return items[i]->part_bytes; }),
@@ -237,8 +241,8 @@ class UcxPath final : public DataPath {
   }
 
  private:
-  // Calls `work` on the copy threads, once for each group of rounds that cover the same items.
-  // Between groups, a save pauses for pending loads and frees the threads.
+  // Runs the `work` callback on the copy threads. All chunks (rounds) of one large block go to the
+  // same call. Between calls, a save pauses and frees the threads if loads are pending.
   void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
                const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
@@ -275,8 +279,9 @@ class UcxPath final : public DataPath {
     return status != Status::kOk ? status : status_of(io);
   }
 
-  // Stages one round and has the node read it. If the node answers, `moved` receives the result of
-  // its read. A failed read is no longer in flight then, so the round can safely be retried.
+  // Copies one chunk into the staging buffer, and asks the node to read it from there. If the node
+  // replies, `*moved` says whether that read succeeded. The node replies only once its read has
+  // stopped, so a failed chunk is safe to retry.
   Status write_from(const UcxBuffers::Buffer& buffer, RemoteMemory& remote_memory,
                     std::optional<size_t> path, GrantBatch& grants, const Round& round,
                     const Memories& blocks, const CallLimits& limits, Io* moved) {
@@ -287,7 +292,7 @@ class UcxPath final : public DataPath {
     message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
     message.key = buffer.key;
     uint64_t at = 0;
-    // `staged` mirrors the round's items, with the staging buffer as their slots.
+    // Build a temporary batch whose slots point into the staging buffer.
     GrantBatch staged;
     staged.items = slice(grants.items, round.first, round.end);
     staged.statuses = slice(grants.statuses, round.first, round.end);
@@ -313,12 +318,12 @@ class UcxPath final : public DataPath {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
       // If no reply arrives, the node may still read the buffer after another put has reused it.
-      // That is harmless, because these items are then never committed.
+      // That is harmless, because this put's blocks are then never committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // The TCP connection often shares a link with the RDMA NIC. A failover makes the node cancel
-      // its read, so treat the read as failed.
+      // The request's TCP connection often fails together with the RDMA path, since they may share
+      // a cable. A TCP failover makes the node cancel its RDMA read, so treat that read as failed.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
@@ -343,7 +348,7 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Receives one round over TCP instead of RDMA. A payload of the wrong size means that the lease
+  // Receives one chunk over TCP instead of RDMA. A payload of the wrong size means that the lease
   // has ended.
   Io receive_round(const wire::Read& message, std::span<uint8_t> bytes, const Deadline& wait) {
     wire::Blocks answer;
@@ -358,14 +363,14 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Reads one round. Returns true if it used GPUDirect, in which case the bytes are still
-  // unverified.
+  // Reads one staging buffer's worth of blocks. Returns true if it used GPUDirect, in which case
+  // the bytes are still unverified.
   bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
                   const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
                   GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
-    // `staged` mirrors the round's items, with the staging buffer as their slots.
+    // Build a temporary batch whose slots point into the staging buffer.
     LeaseBatch staged;
     const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
@@ -403,14 +408,15 @@ class UcxPath final : public DataPath {
     for (size_t i = round.first; i < round.end; ++i) {
       if (!leases.items[first + i] || some.statuses[i - round.first] == Status::kOk) continue;
       outcome->fail(i, some.statuses[i - round.first]);
-      if (round.offset > 0) wipe(blocks[i]);  // Earlier rounds have filled part of the block.
+      // Erase the part of the failed block that earlier chunks have already filled.
+      if (round.offset > 0) wipe(blocks[i]);
     }
     return buffer.slots.on_gpu;
   }
 
-  // Asks the node to verify the blocks that failed their checksums here, which may be corrupt or
-  // may have lost their lease. With `unseen` (GPUDirect), it verifies all received blocks. Returns
-  // false if the lease was revoked.
+  // Asks the node about blocks whose checksums did not match here: either they are corrupt, or
+  // their lease was revoked. With GPUDirect (the `unseen` flag), the client cannot compute
+  // checksums, so the node verifies every block. Returns false if the lease was revoked.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
     const auto unsure = [&](Status status) {

@@ -12,8 +12,8 @@ Nanos stall_within(const Deadline& wait) {
                     timing.network.stall_max);
 }
 
-// Opens a connection on one path. Any probe runs before take_path(), because that call makes the
-// node consider the path healthy.
+// Opens a connection on one network path. If `probes` is set, large packets are tested first,
+// because take_path() tells the node that the path is healthy.
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
   paths.aim(path, &wanted);
@@ -69,8 +69,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // This refusal means that the node has restarted or ended the session. A control connection on
-    // a dead path would not notice, so drop it here.
+    // This refusal means that the node has restarted or ended the session. Close the control
+    // connection here: if its network path is dead, it would never see the node disconnect.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();

@@ -1,6 +1,7 @@
 // PathUpkeep does the background work on a session's network paths (network_paths.h,
 // remote_memory.h). It probes paths that are down, and moves the session off failed ones.
-// Threads: it runs on the maintenance thread, one round at a time, and locks the session's mutex.
+// Threads: it runs on the maintenance thread, never concurrently with itself, and locks the
+// session's mutex.
 #pragma once
 
 #include "client/connection_pool.h"

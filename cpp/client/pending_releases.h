@@ -35,8 +35,9 @@ class PendingReleases {
     }
     return true;
   }
-  // Writes the releases to the socket without waiting, so that a frozen node reads them later.
-  // Otherwise the node would hold a closed store's views until this process exits.
+  // Writes the queued lease releases to the socket without waiting for replies, so that a frozen
+  // node finds them when it resumes. Otherwise the node would keep the blocks of zero-copy views
+  // leased until this process exits, even after the client has closed.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :

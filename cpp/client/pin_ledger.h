@@ -1,6 +1,6 @@
-// PinLedger records a client's own pins, so that an unpin goes to the nodes that took the key's
-// newest pin. An unpin releases a persistent pin only if the key has no entry here. session_pins.h
-// does the I/O.
+// PinLedger records on which nodes this client has pinned each key, so that an unpin can undo the
+// most recent pin. Unpinning a key that has no record here releases the block's persistent pin
+// instead. session_pins.h does the I/O.
 // Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
 #pragma once
 
@@ -21,7 +21,8 @@ class PinLedger {
     std::vector<bool> done;  // done[i] says whether the node has pinned key i.
   };
   // Records one pin on each key, held by the given nodes. A time-limited pin replaces the key's
-  // previous time-limited pin. Soft pins are never unpinned, so they are not recorded.
+  // previous time-limited pin. Soft (best-effort) pins are never unpinned explicitly, so they are
+  // not recorded.
   void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit, Nanos now) {
     if (limit.soft) return;
     if (limit.ttl > 0 && pins_.size() >= sweep_at_) sweep(now);
@@ -66,19 +67,19 @@ class PinLedger {
 
  private:
   struct Pin {
-    std::set<Place> places;  // A pin has one place for each replica of its block.
+    std::set<Place> places;  // The pin is held in these sessions, one per replica.
     Nanos expires = kNever;
   };
-  // Expired pins stay in the ledger so that a late unpin still pairs with them. They are swept only
-  // when the ledger has at least this many keys.
+  // Expired pins stay recorded, so that a late unpin does not release some other pin by mistake.
+  // They are purged only when the ledger has at least this many keys.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });
     sweep_at_ = std::max(kSweepMin, 2 * pins_.size());
   }
 
-  // Each key has a stack of pins. A time-limited pin is at the bottom, since a node releases it
-  // last.
+  // Each key has a stack of pins, and an unpin pops the top one. A time-limited pin goes to the
+  // bottom, to match the order in which a node releases pins.
   std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;
   size_t sweep_at_ = kSweepMin;
 };

@@ -1,10 +1,10 @@
 // PutPlacement is the state machine that chooses the nodes for a put's new blocks.
 //
-//   1. next() returns a node and the items to put there.
+//   1. next() returns a node and the blocks to put there.
 //   2. The caller sends the put, and passes the statuses to on_result().
-//   3. Failed items move on to the next node, until every item has one copy.
+//   3. Failed blocks move on to the next node, until every block has one copy.
 //   4. The steps repeat for each further replica. Nodes that had no free space, or took only some
-//      of the items, are tried again then.
+//      of the blocks, are tried again then.
 //
 // Threads: an object belongs to one thread. It does no I/O and reads no clock.
 #pragma once
@@ -27,15 +27,18 @@ class PutPlacement {
 
   struct Step {
     size_t node = 0;
-    std::vector<size_t> items;  // For a chain, the items are consecutive.
+    // These block indices are consecutive if the put stores a prompt's blocks in order.
+    std::vector<size_t> items;
     bool is_first_copy = false;
     bool has_others = false;  // If set, there are other nodes to fail over to.
     bool waits = false;       // If set, the put should wait for space on this node.
   };
   std::optional<Step> next();
-  // Records the statuses of the step's leading items. Items without a status were not tried.
+  // Records a node's status for each block of the step. If there are fewer statuses than blocks,
+  // the remaining blocks were not sent.
   void on_result(const Step& step, std::span<const Status> statuses);
-  unsigned replicas() const { return replicas_; }  // Returns how many copies every item has so far.
+  // Returns how many copies every block has so far.
+  unsigned replicas() const { return replicas_; }
 
  private:
   struct Visit {
@@ -48,12 +51,13 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  std::vector<size_t> answered_;  // These nodes answered, and may take items of the next replica.
-  // held_[node][item] says whether the node has the item. A row is empty until the node has any.
+  // These nodes have answered, so they are tried again when the next replica is placed.
+  std::vector<size_t> answered_;
+  // held_[n][i] says whether node n has block i. A row stays empty until its node has a block.
   std::vector<std::vector<bool>> held_;
-  std::vector<size_t> left_;  // These items still need the replica that is being placed.
+  std::vector<size_t> left_;  // These blocks still need the replica that is being placed.
   unsigned replicas_ = 0;
-  bool failed_ = false;  // If set, an item has failed with an error that no retry can fix.
+  bool failed_ = false;  // If set, a block has failed with an error that no retry can fix.
 };
 
 }  // namespace kvstore

@@ -13,7 +13,7 @@
 namespace kvstore {
 namespace {
 
-// These constants bound the interval at which a node is polled for its remote keys.
+// These constants bound the interval at which a node is polled for its RDMA remote keys.
 constexpr Nanos kAskSoonest = kMillisecond, kAskLatest = 1000 * kMillisecond;
 
 std::vector<std::string> nics_in(const Fabrics& fabrics) {
@@ -22,8 +22,8 @@ std::vector<std::string> nics_in(const Fabrics& fabrics) {
   return nics;
 }
 
-// Switches to a single fabric in which UCX chooses the transports. That is needed if either side
-// has no RDMA NIC, or the node is older than kvstore 0.3.
+// Replaces the per-NIC UCX contexts with a single one in which UCX chooses the transports. That is
+// needed if either side has no RDMA NIC, or the node is older than kvstore 0.3.
 bool let_ucx_choose(Fabrics* fabrics, Deadline* wait, std::string* error) {
   const Nanos began = monotonic_now();
   *fabrics = {Fabric::open(error)};
@@ -57,7 +57,7 @@ std::shared_ptr<RemoteMemory> RemoteMemory::open(Link& node, Options options, De
     if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
     reached.nics.push_back({"", reached.address, reached.key});
   }
-  // Before wire version 4, a node registers its whole pool as one region.
+  // Before wire version 4, a node registers its whole pool as one RDMA memory region.
   if (node.version() < 4) {
     reached.piece_bytes = UINT64_MAX;
     for (const wire::Nic& nic : reached.nics) reached.pieces.push_back({{nic.key}});
@@ -112,8 +112,8 @@ Io RemoteMemory::ask_for_keys(Link& node) {
   return io;
 }
 
-// Polls the node for its remote keys. There is no deadline, since registering a large pool takes
-// minutes.
+// Polls the node until it has registered its pool for RDMA and returns the remote keys. There is no
+// deadline, since registering a large pool takes minutes.
 Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
   const std::lock_guard lock(asking_);
   if (!awaits_keys()) return Io::kDone;
@@ -133,7 +133,8 @@ Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
-  // An error on link_ is not reported here, because the link's owner sees it on its next request.
+  // If the request for the RDMA keys fails, just return. The owner of link_ sees the error on its
+  // next request.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -151,8 +152,9 @@ void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
   }
 }
 
-// Returns which of the node's NICs to try first. Hosts with equally many NICs are assumed to be
-// cabled alike, so NICs pair by name or index. Other clients start at a random NIC.
+// Returns which of the node's NICs to try first. If both hosts have the same number of NICs, they
+// are assumed to be cabled alike, and NICs are paired by name or index. Otherwise the choice is
+// random.
 size_t RemoteMemory::first_choice(size_t path) const {
   if (nics_.size() != pairs_.size()) return (turn_ + path) % nics_.size();
   const auto same = std::ranges::find(nics_, fabric(path).nic(), &wire::Nic::name);
@@ -182,12 +184,13 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    // Counting one byte triggers a report to the node, which shows that its NIC works.
+    // Record one byte of traffic, so that the next traffic report tells the node that its NIC
+    // works.
     paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {
-    // A NIC that has never had a route is on another network. Probe it rarely, because UCX logs an
-    // error on each try.
+    // If this local NIC has never had a route to the node, it is on another network. Probe it
+    // rarely, because UCX logs an error on each try.
     paths_.fail(path, why, !routed && !paths_.has_worked(path));
   }
   pair.error = std::move(why);
@@ -198,7 +201,7 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
 
 Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, std::string* lanes,
                           std::string* error) {
-  // Until a path has worked once, its probe gets at least the client's call timeout.
+  // The first connection on a path can be slow, so allow at least the client's normal timeout.
   const Nanos timeout =
       std::max(timing.network.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
   const size_t theirs = pairs_[path].theirs.load();
@@ -297,7 +300,8 @@ std::vector<wire::Ping> RemoteMemory::take_updates() {
   for (size_t path = 0; path < pairs_.size(); ++path) {
     Pair& pair = pairs_[path];
     wire::Ping ping{static_cast<uint8_t>(wire::kFirstNic + pair.theirs.load())};
-    // A local NIC that has never reached the node is not reported as a failure of the node's NIC.
+    // If this path has never worked, the fault may be local, so do not report the node's NIC as
+    // failed.
     ping.failed = std::ranges::count(failed, path) > 0 && paths_.has_worked(path);
     if (!ping.failed && !paths_.up(path)) continue;
     const PathReport& now = reports[path];

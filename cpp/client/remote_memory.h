@@ -2,7 +2,7 @@
 // is paired with one of the node's NICs.
 //
 // A path carries reads only after a probe has connected it, so no call waits for a connection.
-// While the node is still registering its pool, the probes wait for its remote keys.
+// While the node is still registering its pool for RDMA, the probes wait for its remote keys.
 // Threads: all methods are thread-safe. Each probe runs on its own thread.
 // Ownership: the destructor stops and joins the probe threads.
 #pragma once
@@ -27,11 +27,11 @@ class RemoteMemory {
  public:
   struct Options {
     std::string node;
-    Fabrics fabrics;  // The fabrics come from Fabric::open_all().
+    Fabrics fabrics;  // These UCX contexts come from Fabric::open_all().
     Home home;
-    Nanos timeout = 0;  // A probe of a new path waits at least as long as this call timeout.
-    // A node sets this flag to copy blocks from another node into its own pool. A source without an
-    // RDMA NIC is then refused.
+    Nanos timeout = 0;  // A probe of a path that has never worked waits at least this long.
+    // If set, open() fails unless the remote node has an RDMA NIC. Nodes set this flag when they
+    // copy blocks from each other.
     bool only_nics = false;
   };
   // Asks the node for its UCX addresses. On failure, returns null and sets `failed` and `error`.
@@ -42,12 +42,12 @@ class RemoteMemory {
   // ---- probing the paths
   // Starts the probes that are due. If `node` is given, they also check that the node can read this
   // process's memory, as a put requires.
-  // REQUIRES: without `node`, the link passed to open() is alive and idle, since remote keys may be
-  // requested on it.
+  // REQUIRES: if `node` is not given, the connection passed to open() is still open and idle,
+  // because it may be used to request the RDMA keys.
   void probe(const std::optional<Link::Wanted>& node);
-  // Waits until a path is up or all probes have failed. A node that is still registering its pool
-  // gets one extra timeout for that. If it needs longer, the result is kDone, and blocks use TCP in
-  // the meantime.
+  // Waits until an RDMA path is up or all probes have failed. If the node is still registering its
+  // memory for RDMA, the timeout is extended once. If that is not enough, the call still succeeds,
+  // and blocks go over TCP until the node is ready.
   Io wait_for_path(Deadline wait, std::string* error);
   NetworkPaths& paths() { return paths_; }
   bool works() const { return !paths_.for_slices(Flow::kIn).empty(); }
@@ -74,8 +74,9 @@ class RemoteMemory {
   // first failed transfer disables it.
   bool reaches_gpus() const { return no_gpus_.load() == nullptr; }
   void lose_gpus(const char* why = "a NIC could not reach it") { no_gpus_ = why; }
-  std::string gpus() const;  // Describes the GPUDirect status, as a suffix for lanes().
-  // Returns the reason in parentheses, or "" if GPUDirect works or was not requested.
+  // Returns the GPUDirect status as text, to append to the description of the UCX transports.
+  std::string gpus() const;
+  // Returns why GPUDirect is off, in parentheses, or "" if it works or was not requested.
   std::string why_no_gpudirect() const;
 
  private:

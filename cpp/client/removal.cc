@@ -10,7 +10,7 @@ void Removal::on_list(MemberList list, Nanos now) {
   list_ = std::move(list);
   asks_master_ = list_.fresh;
   blocking_.clear();
-  // Waiting for a new master to complete its member list does not count against the call's timeout.
+  // A newly started master needs time to learn of all nodes. Extend the deadline by that time.
   if (list_.complete_in > 0) {
     if (!std::exchange(waited_for_members_, true))
       deadline_ = later(now + std::min(list_.complete_in, timing.master.settling), timeout_);
@@ -40,8 +40,8 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     blocking_.push_back(node.epoch);
     std::string& names = answer.result == Answer::kMayNotLast ? not_journaled : missing;
     names += (names.empty() ? "" : ", ") + node.address;
-    // A retry can help if the node is stopping or marking its disks stale, or if its replacement is
-    // joining.
+    // Retry only if the obstacle may be temporary: the node may be shutting down or marking its SSD
+    // contents as stale, or a restarted node may be about to join.
     may_come = may_come && (can_defer || answer.result == Answer::kOtherProcess);
     remedy = can_defer ? "; call again after 30 s, and check the network from this host if "
                          "kvstore stat shows the node as healthy"
@@ -54,17 +54,18 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
-// A deferred removal can race with the return of an absent member:
-//   1. The member is first added to the membership, and then reads the deferred removals.
-//   2. The removal is first stored, and then the membership is read again.
-// Either the member sees the removal, or the client sees the member and retries.
+// The master stores block removals for offline nodes. Storing one can race with a node rejoining:
+//   1. The node first joins the node list, and then reads the stored removals.
+//   2. The client first stores its removal, and then rereads the node list.
+// Either the node sees the removal, or the client sees the node and retries.
 void Removal::finish(Nanos now) {
   step_ = Step::kDone;
-  // A clear needs no deferral, because the master stores the namespace version.
+  // A clear need not be queued for offline nodes: when they return, they learn the new namespace
+  // version from the master.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // Without a master, the nodes' membership digests show whether the cached list is still
-    // current.
+    // No master answered, so the cached node list was used. Check that it is still current by
+    // comparing its hash with the membership hash that each node reported.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

@@ -1,16 +1,16 @@
-// Removal is the client's state machine for a removal, unpin or clear, which must reach every
-// member of a cluster. The caller performs the action that step() returns, and reports the result.
+// Removal is the client's state machine for a block removal, unpin or clear, which must reach every
+// node of a cluster. The caller performs the action that step() returns, and reports the result.
 //
-//   1. List the members.
+//   1. List the cluster's nodes.
 //   2. Apply the operation on those not reached yet.
-//   3. Repeat until the list has no new member, since a node that has just joined may have copied
-//      the blocks from the others.
-//   4. Defer the operation for absent members: the master stores it until they return.
+//   3. Repeat until the list has no new node, since a node that has just joined may have copied the
+//      blocks from the others.
+//   4. Defer the operation for offline nodes: the master stores it until they return.
 //
-// Step 4 covers members that the master no longer lists. It also covers listed members whose
-// process has ended, if the master stores removals durably (master/member_records.h). An
-// unresponsive member may still serve reads, so a removal or clear fails until the masters stop
-// listing it. An unpin is deferred for such a member instead.
+// The operation is deferred for nodes that the master no longer lists. If the master has durable
+// storage (master/member_records.h), it is also deferred for listed nodes whose process has ended.
+// A node that is merely unresponsive may still serve reads, so a block removal or clear fails while
+// that node is listed. An unpin is deferred even then.
 // Threads: an object belongs to one thread. It does no I/O, and callers pass the time.
 #pragma once
 
@@ -32,9 +32,11 @@ struct MemberList {
     uint16_t version = 0;
   };
   std::vector<Node> nodes;
-  bool fresh = false;   // The list is fresh if a master has just sent it, and cached otherwise.
-  bool defers = false;  // If set, the master accepts deferred removals (wire version 4 or later).
-  // wire::Located documents the fields below.
+  // `fresh` is true if the list has just come from a master, and false if it is a cached copy.
+  bool fresh = false;
+  // If set, the master can store block removals for offline nodes (wire version 4 or later).
+  bool defers = false;
+  // The fields below are copied from the master's wire::Located reply, and are documented there.
   uint64_t member_records = 0;
   bool any_forgotten = false;
   Nanos complete_in = 0;
@@ -62,39 +64,42 @@ class Removal {
     enum Result : uint8_t {
       kSilent,
       kApplied,
-      // A restart may undo the change: the node's journal is failing, or an unpin found blocks that
-      // are not restored yet.
+      // The node applied the change, but a restart may undo it. Either the node cannot write its
+      // journal, or it was asked to unpin blocks while it was still restoring its pins after a
+      // restart.
       kMayNotLast,
       kNobodyListens,  // Every address of the node refused the connection.
       kOtherProcess,   // A different node process now answers at the address.
     };
     Result result = kSilent;
-    uint64_t member_records = 0;  // The node last saw a membership with this digest.
+    // This is the hash of the cluster membership as the node last saw it.
+    uint64_t member_records = 0;
     bool is_dead() const { return result == kNobodyListens || result == kOtherProcess; }
   };
   // REQUIRES: there is one answer for each of targets(), in the same order.
   void on_answers(const std::vector<Answer>& answers, Nanos now);
 
-  // Returns the epochs of the absent members to defer the removal for. The list may be empty.
+  // Returns the ids (epochs) of the offline nodes for which the master must store the operation
+  // until they return. The list may be empty.
   const std::vector<uint64_t>& to_defer_for() const { return to_defer_; }
   void on_deferred(const wire::Deferred& reply, Nanos now);
 
-  // The caller must first sleep for timing.cluster.cluster_retry.
+  // Starts the next attempt. Call it after sleeping for timing.cluster.cluster_retry.
   void on_paused() {
     step_ = Step::kList;
     asks_master_ = true;
   }
 
-  // Returns the sum of the epochs of the nodes that have applied the operation.
+  // Returns a fingerprint of the nodes that have applied the operation: the sum of their epochs.
   uint64_t applied_at() const { return applied_at_; }
 
-  // The accessors below describe a removal that has failed.
+  // The accessors below describe why the operation failed.
   const std::string& error() const { return error_; }
-  // Returns whether the removal failed only because journals could not be written. error() then
-  // lists the nodes.
+  // Returns whether the operation failed only because some nodes could not write it to their
+  // journals. error() then lists those nodes.
   bool is_not_journaled() const { return is_not_journaled_; }
   const char* remedy() const { return remedy_; }
-  // Returns the epochs of the nodes that made the removal fail.
+  // Returns the ids (epochs) of the nodes that made the operation fail.
   const std::vector<uint64_t>& blocking() const { return blocking_; }
 
  private:
@@ -108,9 +113,10 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // reached_ maps each finished node's epoch to the membership digest that it reported, or zero.
+  // reached_ has the nodes that need no further request, keyed by epoch. Each value is the node's
+  // hash of the cluster membership, or zero if it sent none.
   std::map<uint64_t, uint64_t> reached_;
-  std::map<uint64_t, std::string> away_;  // away_ maps each absent node's epoch to its address.
+  std::map<uint64_t, std::string> away_;  // away_ maps each offline node's epoch to its address.
   std::set<uint64_t> deferred_;
   std::vector<uint64_t> to_defer_, blocking_;
   std::optional<uint64_t> deferred_membership_;

@@ -5,8 +5,9 @@
 namespace kvstore {
 namespace {
 
-// Sends an unpin only within the session that took the pin, unless the pin is time-limited. In a
-// later session, a node before wire version 5 would release a persistent pin instead.
+// Sends an unpin to one node. Nothing is sent if the pin has already ended with its session,
+// because a node older than wire version 5 would then release the block's persistent pin by
+// mistake. Time-limited pins outlive their session, so they are still unpinned.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;

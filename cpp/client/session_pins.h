@@ -1,6 +1,6 @@
-// SessionPins remembers where a client has set session pins, so that its unpin releases only those.
-// Such an unpin goes straight to the nodes that took the pin, without the master. It never releases
-// a persistent pin, even if the session and its pins have been lost.
+// SessionPins remembers on which nodes this client has pinned blocks for the duration of its
+// session. Unpinning such a block goes straight to those nodes, without the master. The block's
+// persistent pin, if it has one, is never released by mistake, even after the session is lost.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -34,8 +34,8 @@ class SessionPins {
     std::vector<BlockKey> others;  // This client has no pin on these keys.
     Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Releases the newest pin on each key. With `retries`, pins on a node that does not answer stay
-  // recorded, so that the application can retry after the error.
+  // Releases the newest pin on each key. If a node does not answer and the `retries` flag is set,
+  // its pins stay recorded, so that the application can unpin them again later.
   Unpinned end(KeySpan keys, bool retries);
 
   // Drops the pin records of blocks that this client has removed.

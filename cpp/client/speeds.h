@@ -20,11 +20,12 @@ class Speed {
   // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  // Records the start of a call. While one call retries a slow node, the others keep avoiding it.
+  // Records the start of a call. While one call retries a slow node, other calls keep avoiding it.
   void begin(uint64_t bytes, Nanos now);
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
-  // Records a finished call, and returns whether slow() has changed. `elsewhere` is the usual time
-  // on other nodes, or 0 if unknown; it is used only if may_be_slow(took).
+  // Records a finished call, and returns whether the node has become slow or has recovered. The
+  // `elsewhere` argument is how long such a call usually takes on other nodes, or 0 if unknown. It
+  // is ignored unless may_be_slow(took) is true.
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
@@ -36,7 +37,7 @@ class Speed {
   mutable std::mutex mutex_;                // This mutex guards the members below.
   std::array<double, kSizes> ns_a_byte_{};  // Each size class has its own moving average.
   std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // Only a fast call of at least this size class shows that the node has recovered.
+  // A slow node counts as recovered only after a fast call in this size class or a larger one.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

@@ -60,7 +60,7 @@ int own_socket(const std::string& root) {
   return -1;
 }
 
-// Two devices are behind one switch if they share a root port: "pci0000:16/0000:16:02.0/...".
+// Two devices are behind one PCIe switch if they share a root port: "pci0000:16/0000:16:02.0/...".
 std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   const auto [rest, other] = std::mismatch(gpu.begin(), gpu.end(), nic.begin(), nic.end());
   const auto is_bus = [](const fs::path& part) { return part.string().starts_with("pci"); };

@@ -52,7 +52,7 @@ std::shared_ptr<Transfer> Transfers::submit(std::function<void(Transfer&)> work,
       queue.workers.emplace_back([this, kind] { this->work(kind); });
     } catch (const std::system_error&) {
       if (queue.workers.empty()) throw;
-      break;  // One worker is enough to make progress.
+      break;  // No more threads can be started, but one worker is enough to make progress.
     }
   }
   queue.waiting.push_back(transfer);
@@ -174,7 +174,8 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  queued->work(*queued);  // The cancelled work only records its result, so it does not block.
+  // Running the work here does not block: it sees the cancellation and only records the result.
+  queued->work(*queued);
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);
 }

@@ -39,9 +39,9 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // These ids identify the end of a save's long prefix and of its whole chain. A save that extends
-  // a running save waits briefly for it, so that the prefix is already registered
-  // (node/registered_prefixes.h).
+  // `prefix` identifies the prefix that a save appends to, and `end` identifies the prompt
+  // including the new blocks. If one save continues another that is still running, it waits
+  // briefly, so that it need not resend the prefix's keys (node/registered_prefixes.h).
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -51,7 +51,7 @@ struct Transfer {
   Nanos finished = 0;
   PutOutcome put;
   GetOutcome get;
-  // `matched`, `held` and `groups` stay empty if no server could be reached.
+  // The next three results stay empty if no server could be reached.
   std::optional<Matched> matched;
   std::optional<std::vector<bool>> held;
   std::optional<wire::GroupsMatched> groups;
@@ -65,8 +65,9 @@ class Transfers {
   // loads are pending, but only during the first quarter of its timeout (at most
   // timing.call.save_yield), so loads cannot starve it.
   //
-  // A save that a thread waits for is urgent, and moves to the front of its queue. No save pauses
-  // until it is done, because a paused save could be holding the worker that it needs.
+  // A save becomes urgent when a thread waits for it, and moves to the front of its queue. While
+  // any save is urgent, saves do not pause for loads, because a paused save could occupy the worker
+  // that the urgent one needs.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
@@ -75,14 +76,16 @@ class Transfers {
   Transfers(const Transfers&) = delete;
   Transfers& operator=(const Transfers&) = delete;
 
-  // Queues `work`. With `here`, runs it on the calling thread instead, which is faster for very
-  // short work. Returns null if kFinishedMax finished transfers are still uncollected.
+  // Queues `work`. If the `here` flag is set, runs it on the calling thread instead, which is
+  // faster for very short work. Returns null if kFinishedMax finished transfers are still
+  // uncollected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Returns the limits for a transfer that is submitted now. With `idle`, the timeout restarts
-  // whenever any transfer makes progress, so a long or queued transfer does not time out.
+  // Returns the limits for a transfer that is submitted now. If the `idle` flag is set, the timeout
+  // restarts whenever any transfer makes progress, so a long or queued transfer does not time out.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
-  void hurry(Transfer& transfer);  // Makes an unfinished save urgent, as waiting for it does.
+  // Moves an unfinished save to the front of its queue, and stops saves from pausing for loads.
+  void hurry(Transfer& transfer);
   // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
   // longer returns the transfer.
   bool wait(Transfer& transfer, Nanos deadline);
@@ -94,8 +97,8 @@ class Transfers {
   void cancel_all();
   size_t num_unfinished() const;
 
-  // Returns a descriptor that is readable while finished transfers are uncollected. Signalling
-  // starts with the first call.
+  // Returns a descriptor that is readable while finished transfers are uncollected. The descriptor
+  // is not signalled until this method has been called once.
   int event_fd();
   int await_fd() const { return await_event_.fd(); }
   // Sets whether every finished transfer also signals await_fd().
@@ -108,7 +111,8 @@ class Transfers {
     std::condition_variable submitted;
     std::vector<std::thread> workers;
   };
-  // Dequeues the next runnable transfer. If it returns null, `again` is the time to check again.
+  // Dequeues the next runnable transfer. If there is none, returns null and stores the time for the
+  // next check in `*again`.
   // REQUIRES: mutex_ is held.
   std::shared_ptr<Transfer> take_next(Queue& queue, Nanos* again);
   void work(Kind kind);

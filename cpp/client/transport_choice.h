@@ -1,6 +1,6 @@
-// TransportChoice owns a store's transport. A store that connects before its server is up cannot
-// know whether a node or a master will answer. It therefore has a client for each, and the first
-// handshake makes the final choice.
+// TransportChoice selects between a single-node client and a cluster client. An application that
+// connects before its server is up cannot know whether a node or a master will answer. Both clients
+// are therefore created, and the first handshake decides which one is used.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -15,16 +15,16 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    // End the active client first, or the unused one would close their shared session without
-    // notifying the server.
+    // The node client and the cluster client share one session. End the client in use first, or
+    // destroying the other would close the session without notifying the server.
     if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the transport, for calls that cannot trigger a handshake. Grants and leases must be
-  // ended on the transport that created them.
+  // Returns the transport now in use. For work that may trigger the first handshake, use call()
+  // instead. Grants and leases must be ended on the transport that created them.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
-  // Borrowed caller memory is always tracked by first_, because a loan may begin before the first
-  // handshake and end after it.
+  // Returns the record of caller memory that transfers are using. It always belongs to first_,
+  // because the first handshake may switch transports while such memory is in use.
   Loans& loans() const { return first_->loans(); }
 
   // Returns work(transport). If the server turns out to be a master during this call, nothing has

@@ -18,7 +18,7 @@ UcxBuffers::Buffer UcxBuffers::take(RemoteMemory& remote_memory, std::optional<s
     remote_memory.paths().fail(*path, "no buffer could be registered: " + error);
     return {};
   }
-  if (staging == nullptr) {  // TCP can use unregistered memory.
+  if (staging == nullptr) {  // TCP needs no RDMA-registered memory, so a plain buffer will do.
     const auto plain = std::make_shared<std::vector<uint8_t>>(bytes);
     return {{plain->data(), 0}, {}, plain};
   }

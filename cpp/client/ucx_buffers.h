@@ -1,5 +1,5 @@
-// UcxBuffers provides the registered staging buffers of the UCX data path. They are in host memory,
-// or on the GPU with GPUDirect.
+// UcxBuffers provides the RDMA-registered staging buffers of the UCX data path. They are in host
+// memory, or on the GPU with GPUDirect.
 // Threads: take() is thread-safe.
 #pragma once
 
@@ -20,7 +20,7 @@ class UcxBuffers {
   struct Buffer {
     GpuSlots slots{};
     std::string key{};
-    std::shared_ptr<void> loan{};  // Destroying the loan releases the buffer.
+    std::shared_ptr<void> loan{};  // The buffer is released when this pointer is destroyed.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
   // Borrows a buffer. `gpu` is null for host memory, and `path` is nullopt for TCP. If the NIC

@@ -1,17 +1,18 @@
 // This file implements the upsert of Mooncake's API on a store whose blocks are immutable.
 //
 //   1. Look up the keys, and check that the removal and the put can succeed.
-//   2. Remove the keys on every member. The tombstones stop copies that are in flight.
+//   2. Remove the keys on every node. The tombstones keep node-to-node copies from restoring them.
 //   3. Put the new values.
 //   4. Compare the values on all nodes, and start again for keys that conflict.
 //
-// If two writers put to different nodes, the later one sees both values in step 4 and retries, so
-// readers end up with one value. Exactly the nodes that step 2 reached must answer in step 4,
-// because a node that left in between could return with the other writer's value.
+// If two writers put to different nodes, the later one sees both values in its final comparison and
+// retries, so readers end up with one value. The comparison must reach exactly the nodes on which
+// the keys were removed, because a node that left in between could return with the other writer's
+// value.
 //
-// Step 2 costs a round trip to every node, so the first attempt skips it if the keys are new and no
-// repair is pending. Every node must then answer in step 4.
-// UpsertIo supplies the I/O and the clock, so that the simulation runs the same steps.
+// Removing the keys costs a round trip to every node, so the first attempt skips that step if the
+// keys are new and no replica repair is pending. Every node must then answer in the final
+// comparison. UpsertIo supplies the I/O and the clock, so that the simulation runs the same steps.
 #pragma once
 
 #include <algorithm>
@@ -25,22 +26,24 @@ namespace kvstore {
 
 struct UpsertView {
   bool any_held = true;
-  bool quiet = false;  // If set, no repair or drain is copying blocks (wire::Located).
-  // The upsert counter is needed if the masters do not store the membership.
+  // If set, no blocks are being copied between nodes to repair replicas or drain a node.
+  bool quiet = false;
+  // If set, the masters do not store the membership, so a returning node relies on the upsert
+  // counter to detect that it has missed upserts.
   bool needs_counter = false;
   // If set, this client has already raised the upsert counter on the current set of nodes.
   bool counter_raised = false;
 };
 
-// UpsertIo does the I/O of an upsert. Each call applies to the items last passed to look(), and
-// each vector has one flag per item. An exception ends the upsert.
+// UpsertIo does the I/O of an upsert. Each call applies to the keys last passed to look(), and each
+// vector has one flag per key. An exception ends the upsert.
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
   virtual UpsertView look(const std::vector<size_t>& items) = 0;
   // Throws if the removal or the put would fail, so that the old values are not removed in vain.
   virtual void check() = 0;
-  // Removes the items at every member, and returns which of them had a persistent pin.
+  // Removes the keys on every node, and returns which of them had a persistent pin.
   virtual std::vector<bool> remove() = 0;
   // Returns false if the node list has changed since look(), because a node may have been missed.
   virtual bool raise_counter() = 0;
@@ -52,8 +55,8 @@ class UpsertIo {
   virtual Nanos now() = 0;
 };
 
-// Runs an upsert, and returns the items that still conflicted with other writers at the timeout.
-// Those items are removed, so that no conflicting values remain.
+// Runs an upsert, and returns the indices of the keys that still conflicted with other writers at
+// the timeout. Those keys are removed, so that no conflicting values remain.
 inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos timeout,
                                       uint64_t seed) {
   constexpr Nanos kPauseMax = 100 * kMillisecond;
@@ -93,9 +96,9 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   }
 }
 
-// Raises the upsert counter on all nodes (values/upsert_counter.h). raise_at_all(to) returns the
-// highest value on any node. All nodes are first brought to that value, since another client may be
-// halfway through raising it.
+// Raises the upsert counter on all nodes (values/upsert_counter.h). The callback raises every
+// node's counter to at least `to`, and returns the highest value found. All nodes are first brought
+// to that value, since another client may have raised only some of them so far.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
   const uint32_t from = std::max(1U, raise_at_all(1));
   for (uint32_t to = from; to <= from + 3; ++to) raise_at_all(to);

@@ -18,25 +18,25 @@ namespace kvstore {
 
 using KeySpan = std::span<const BlockKey>;
 
-// A put lists the keys of its whole chain, but sends no bytes for the first `skip` blocks.
+// A put lists the keys of all the prompt's blocks, but sends no bytes for the first `skip` blocks.
 struct PutRequest {
   KeySpan keys;
   size_t skip = 0;
   std::span<const uint64_t> lengths;   // There is one block length for each of keys[skip..].
-  std::span<const std::string> texts;  // The span is empty, or has one text for each key.
+  std::span<const std::string> texts;  // `texts` is empty, or has the original string of each key.
   uint32_t version = 0;
   bool chain = true;     // If set, the put stops at the first block that finds no space.
   Id attempt{};          // The session chooses the attempt id if this field is zero.
   std::string node{};    // A cluster client tries the node at this address first.
   uint8_t replicas = 1;  // The cluster should keep this many copies of each block.
-  // This many leading keys of a long prefix are left out of `keys`, because they are registered
-  // with the node (node/registered_prefixes.h). Only node-side code omits keys.
+  // The prompt's first `omitted` keys are left out of `keys`, because the node remembers them from
+  // an earlier request (node/registered_prefixes.h). Only node-side code omits keys.
   size_t omitted = 0;
-  // If set, the caller has already registered the node's share of the long prefix under this id.
-  // Zero means that the node holds none of the prefix.
+  // If set, the caller has already sent the prefix's keys to the node, which remembers them under
+  // this id. Zero means that the node holds none of the prefix.
   std::optional<uint64_t> after{};
-  // NodeClient calls confirm() before it sends any block bytes, if possible while it waits for its
-  // slots. Returning false cancels the put.
+  // This callback can cancel the put by returning false. NodeClient calls it before sending any
+  // block bytes, if possible while waiting for the node to reserve slots.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -45,14 +45,14 @@ struct PutRequest {
   uint64_t end_id() const { return chain_id(keys.back(), omitted + keys.size() - 1); }
 };
 
-// A GrantBatch holds the slots reserved for one put. `statuses[i]` is kOk while item i has a slot.
+// A GrantBatch holds the slots reserved for one put. `statuses[i]` is kOk while block i has a slot.
 struct GrantBatch {
   struct Item {
     BlockKey key;
     uint64_t length = 0;
     Stamp stamp = 0;
     Pool::Taken taken;
-    // Each part of the block gets its checksum here once it has been written.
+    // A block is checksummed in fixed-size parts. Each entry is set once its part is written.
     SmallVector<std::optional<uint32_t>, 2> parts;
     std::string text;
     Checksums written() const;  // Returns all checksums, or none if a part was not written.
@@ -60,19 +60,20 @@ struct GrantBatch {
   Id id;
   uint32_t version = 0;
   Nanos deadline = kNever;
-  // This flag is true if the last skipped block is stored, or if no block was skipped.
+  // This flag is true if the block just before the put's new blocks is stored, or if there is no
+  // such block.
   bool parent_held = false;
   bool chain = true;
   uint64_t part_bytes = 0;
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  // The keys of the skipped prefix are saved while items wait for space, and for the eviction
-  // policy.
+  // These are the keys of the prefix that the put appends to. They are kept for the eviction
+  // policy, and for retries while the put waits for space.
   std::vector<BlockKey> skipped;
-  size_t skipped_depth = 0;  // The first skipped key has this position in its chain.
-  // put_at is the BatchClock time of the put. It can be newer than the items' last-access times,
-  // which in a long chain are taken from the prefix.
+  size_t skipped_depth = 0;  // skipped[0] is the block at this position in the prompt.
+  // put_at is the BatchClock time of the put. The blocks' last-access times can be older, because
+  // blocks appended to a long prompt inherit the time of its prefix.
   uint64_t put_at = 0;
   uint32_t writing = 0;   // This many writers are filling the batch's slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.
@@ -81,12 +82,13 @@ struct GrantBatch {
   uint64_t num_granted() const {
     return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
   }
-  // Returns how many items may be committed after a write that returned `written`. A put that timed
-  // out keeps the leading blocks that were fully written.
+  // Returns how many blocks may be committed, given the status of the write. After a timeout, those
+  // are the leading blocks that were fully written.
   size_t num_kept(Status written) const;
 };
 
-// Found describes a leased block. `parts` stays valid while the lease is open.
+// The Found struct describes a leased block. Its checksums (`parts`) stay valid while the lease is
+// open.
 struct Found {
   EntryRef entry = kNoEntry;
   SlotId slot = kNoSlot;
@@ -103,15 +105,15 @@ struct Found {
 enum class LeaseKind : uint8_t { kCopying, kView };
 enum class Released : uint8_t { kHeld, kRevoked };
 
-// A LeaseBatch holds the blocks that one lookup has leased. Its items never change.
+// A LeaseBatch holds the blocks that one lookup has leased. The list of blocks never changes.
 struct LeaseBatch {
   uint64_t id = 0;
   Id ticket;  // The ticket lets another process use the lease. It is zero until requested.
   LeaseKind kind = LeaseKind::kCopying;
   Nanos deadline = kNever;
   std::vector<std::optional<Found>> items;
-  // These items are stored on SSD and were not leased, so the client must request them again
-  // (get_in_steps.h).
+  // The blocks at these indices are stored on SSD and were not leased, so the client must request
+  // them again (get_in_steps.h).
   std::vector<uint32_t> deferred;
   uint64_t bytes = 0;
   uint32_t reading = 0;

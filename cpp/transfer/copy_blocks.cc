@@ -21,7 +21,8 @@ constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // By default the kernel maps this many bytes on one read page fault (fault-around).
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// A strided read that splits checksummed parts uses this much scratch memory at a time.
+// A strided read that is not aligned to checksum boundaries verifies whole blocks in scratch
+// memory, this many bytes at a time.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
 // A Unit of work covers bytes [first, end) of a block, repeated `count` times at `stride`.
@@ -29,13 +30,14 @@ struct Unit {
   size_t item;
   uint64_t first;
   uint64_t end;
-  uint64_t offset;  // The offset is relative to the start of the range in the caller's memory.
+  uint64_t offset;  // The unit's bytes start at this offset within the caller's data for the block.
   uint64_t count = 1;
   uint64_t stride = 0;
   bool done = false;
 };
 
-// Splits a block's range into units at part boundaries. Short strided ranges share a unit.
+// Splits a block's byte range into units of work for the copy threads, at checksum boundaries.
+// Several short pieces of a strided range share one unit.
 void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_bytes,
                std::vector<Unit>* units) {
   const uint64_t ranges = range.num_ranges(length);
@@ -61,8 +63,9 @@ void enter_by_reading(std::span<const uint8_t> memory) {
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
 }
 
-// Requesting each page's first lines starts the CPU's own prefetcher, which then reads ahead while
-// the previous buffer is scattered. Paged loads measured over 10% faster. Any address is harmless.
+// Prefetches the first cache lines of each page. That triggers the hardware prefetcher, which reads
+// the rest while the CPU is still copying earlier data. Loads into a paged KV cache measured over
+// 10% faster. Prefetching an invalid address is harmless.
 [[gnu::always_inline]] inline void prefetch_page_starts(const uint8_t* memory, size_t bytes) {
   for (size_t page = 0; page < bytes; page += 4096) {
     for (size_t line = 0; line < 1536; line += 64) __builtin_prefetch(memory + page + line, 0, 2);
@@ -92,8 +95,8 @@ class Pieces {
 };
 
 // The Gathered class copies finely fragmented memory through a buffer that stays in the CPU cache.
-// The buffer is larger than a part, so interleaved attention heads are read in address order. That
-// measured 1.4 times as fast as copying part by part.
+// The buffer spans several checksummed parts of a block, so that interleaved attention heads can be
+// read in address order. That measured 1.4 times as fast as copying each part separately.
 template <Direction direction>
 class Gathered {
  public:
@@ -138,8 +141,8 @@ class Gathered {
   alignas(64) std::array<uint8_t, size_t{32} << 10> buffer_;
 };
 
-// Copies [unit.first, unit.end) between a slot and the caller, part by part, with one checksum per
-// part.
+// Copies one unit of work between a slot and the caller's memory, and computes a checksum for each
+// fixed-size part of the block.
 template <Direction direction, class PerPart>
 void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory& memory,
                uint64_t memory_offset, const Unit& unit, uint64_t part_bytes, PerPart&& per_part) {
@@ -162,8 +165,8 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
-// Calls per_part(part, checksum) for each part of the unit. Contiguous parts are checksummed three
-// at a time.
+// Checksums each block part in the unit, and passes the result to the `per_part` callback. For
+// speed, contiguous parts are checksummed three at a time.
 template <class PerPart>
 void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
                    uint64_t part_bytes, PerPart&& per_part) {

@@ -7,13 +7,15 @@ namespace {
 
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
-// Limiting each step to this fraction of the pool keeps all concurrent steps within half of it.
+// One request promotes at most 1/kStepPoolShare of the DRAM pool from SSD, so that a get's
+// concurrent requests use at most half of the pool.
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
-// Steps grow with the pool. A large pool suggests a host with many disks and GPUs, and longer steps
-// keep those busy with fewer threads.
+// A node with a larger DRAM pool gets larger SSD read requests. Such a host probably has many disks
+// and GPUs, and larger requests keep them busy with fewer threads.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
-// A get stops retrying once the node has had no free DRAM for this long. Ordinary leases end
-// sooner, so pins or views must be holding the memory.
+// A get stops retrying once the node has had no free DRAM for this long. Ordinary reads would have
+// finished by then, so the memory must be held by pins or zero-copy views, and waiting will not
+// help.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
@@ -75,7 +77,8 @@ class Steps {
     return items;
   }
 
-  // Merges the result of one step. Returns false if the node has deferred every block again.
+  // Merges the result of one request. Returns false if the node has again left all its blocks on
+  // SSD.
   bool take(std::span<const size_t> items, const GetOutcome& got) {
     const std::lock_guard lock(mutex_);
     const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
@@ -96,11 +99,13 @@ class Steps {
   const KeySpan keys_;
   const Memories& blocks_;
   CallLimits limits_;
-  const Nanos time_for_copies_;  // No step starts in this last quarter of the timeout.
-  std::mutex mutex_;             // This mutex guards the members below.
+  // The last quarter of the timeout is reserved for copying, so no new request starts then.
+  const Nanos time_for_copies_;
+  std::mutex mutex_;  // This mutex guards the members below.
   GetOutcome& outcome_;
   std::set<size_t> left_;
-  Status rest_ = Status::kMiss;  // The blocks that are still deferred at the end get this status.
+  // Blocks that are still unread on SSD when the get ends receive this status.
+  Status rest_ = Status::kMiss;
   Nanos stalled_at_ = kNever;
   std::exception_ptr failure_;
 };
@@ -115,8 +120,8 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// The blocks have already been read, so the final touch waits only briefly for an unresponsive
-// node.
+// Marks the get's blocks as used once more. They have already been read, so an unresponsive node is
+// not worth a long wait.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();

@@ -20,10 +20,10 @@ namespace kvstore {
 // CallLimits::ssd_bytes_max can receive it.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// WholeGet spans all chunks of one user-level get. It marks all keys as used twice on each node
-// that reads from SSD in steps. The first touch stops promotions from evicting later chunks from
-// the SSD. The second makes the prefix more recent than the suffix again, so that the suffix is
-// evicted first.
+// WholeGet protects the eviction order when one get reads from SSD in several requests. Before the
+// reads, it marks all keys as used, so that promoting the early blocks does not push the later ones
+// off the SSD. Afterwards it marks them again, so that the prompt's suffix is evicted before its
+// prefix.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;

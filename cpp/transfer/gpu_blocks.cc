@@ -10,16 +10,17 @@
 namespace kvstore {
 namespace {
 
-// One request covers up to this many bytes. Large chunks do not trip the idle timeout, because
-// progress is recorded after each slice of a chunk.
+// One request covers up to this many bytes. Even a large request does not trigger the no-progress
+// timeout, because progress is recorded after each GPU copy within it.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
-// Loads use large slices, because the link to the GPU is idle between slices.
+// A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
+// idle between copies.
 constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-// Returns whether this GPU can access the extents directly. Another GPU may have page-locked the
-// pool, so the result of this GPU's own self-test is checked too.
+// Returns whether this GPU can access the extents directly. Page-locked memory is not enough: the
+// pool may have been locked for another GPU, so this GPU must also have passed its self-test.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
@@ -28,8 +29,8 @@ bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& 
          });
 }
 
-// Appends the copy spans for a block's range. Spans are split at frame boundaries, because a
-// page-locked region may end there.
+// Appends the GPU copies for a byte range of a block. No copy crosses a boundary between the pool's
+// 2 MiB frames, because a page-locked region may end there.
 void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
                const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
   const auto taken_before = [&](uint64_t byte) {
@@ -50,7 +51,7 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
   }
 }
 
-// Takes the next slice off the front of `items`.
+// Removes and returns the next group of blocks to copy from the front of `items`.
 template <class Size>
 std::span<const size_t> take_slice(std::span<const size_t>& items, uint64_t slice_bytes,
                                    Size&& size_of) {
@@ -194,8 +195,8 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-// A lookup promotes only as many blocks from SSD as space and time allow. A large chunk therefore
-// retries its misses for as long as each try returns some blocks.
+// A node may report blocks on SSD as missing if it lacks the DRAM or time to promote them all. A
+// large get therefore requests the missing blocks again, as long as each attempt returns some.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);

@@ -28,7 +28,7 @@ struct GpuSlots {
 };
 
 // The next two functions are the GPU versions of write_blocks() and read_blocks(). Here a strided
-// range need not be aligned to parts.
+// range need not be aligned to checksum boundaries.
 // REQUIRES: if `at` is not zero, the GPU can run the gather/scatter kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const Memories& blocks, ByteRange range, const CallLimits& limits,

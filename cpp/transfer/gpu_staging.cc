@@ -9,9 +9,9 @@
 namespace kvstore {
 namespace {
 
-// The minimum chunk size makes the cost of starting a copy negligible, and the maximum keeps four
-// connections busy. Progress is recorded once per chunk, so calls with a short idle timeout use the
-// minimum.
+// Chunks must be large enough to hide the cost of starting a GPU copy, and the maximum size is
+// enough to keep four connections busy. Progress is recorded once per chunk, so calls with a short
+// no-progress timeout use the minimum size.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
 constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
@@ -20,7 +20,8 @@ constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 struct StagedChunk {
   std::span<const BlockMemory> on_gpu;
   std::vector<BlockMemory> on_host;
-  // The packing is set only if the GPU cannot run the gather/scatter kernel.
+  // `packing` lays out the blocks for plain copies, if the GPU cannot run the gather/scatter
+  // kernel.
   std::optional<Packing> packing;
 };
 
@@ -56,7 +57,8 @@ class Staging {
     return chunk;
   }
 
-  // Waits for the previous copy, then starts copying bytes[i] of each block i from offset `at`.
+  // Waits for the previous copy, then starts the next. For block i, it copies bytes[i] bytes,
+  // starting at offset `at`.
   bool begin(const StagedChunk& chunk, std::span<const uint64_t> bytes, GpuFlow flow,
              uint64_t at = 0) {
     std::vector<DeviceCopy> copies;
@@ -97,8 +99,8 @@ class Staging {
   std::optional<StagedChunk> ahead_;
 };
 
-// Returns which of a put's blocks are already stored and need not leave the GPU. Touching them
-// marks them as used, as the put would, and confirms that they still exist.
+// Returns which of a put's blocks are already stored and need not be copied off the GPU. Those
+// blocks are also marked as used, as a put would do, which confirms that they still exist.
 std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
   const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());

@@ -20,8 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// With `first`, returns the candidates whose rank-0 shard is stored. Otherwise returns those whose
-// other shards are all stored.
+// Filters the candidate blocks by which tensor-parallel ranks have stored them. If `first` is set,
+// rank 0 is required. Otherwise all the other ranks are required.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -47,8 +47,9 @@ std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBl
   return whole;
 }
 
-// Gives each unresolved block the first guessed tensor-parallel size whose shards are all stored.
-// One pass checks rank 0 of all blocks, and a second checks the other ranks.
+// Finds out with which tensor-parallel size each block was written, if that is still unknown. The
+// first guess for which all ranks have stored the block wins. Rank 0 is checked first, to rule out
+// most guesses cheaply.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
   std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
@@ -93,7 +94,7 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find) {
   std::vector<wire::Writers> all;
-  size_t reached = 0;  // The first group's match covers this many keys of the chain.
+  size_t reached = 0;  // The first KV group has matched this many of the prompt's keys.
   for (const wire::Group& group : groups) {
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
     std::vector<uint16_t>& writers = all.emplace_back().sizes;
@@ -123,7 +124,8 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// Later groups try a non-preferred tensor-parallel size only if the first group was found with it.
+// The first KV group is looked up under every accepted tensor-parallel size. To save lookups, the
+// other groups try only their preferred size and the sizes found for the first group.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;

@@ -1,5 +1,5 @@
-// These functions match a prompt across KV groups (wire::MatchGroups). A master uses them with its
-// index, and a transport with its per-key calls.
+// These functions match a prompt across KV groups (wire::MatchGroups). A master runs them against
+// its index, and a client runs them with ordinary key lookups.
 // Threads: the functions have no state, so any thread may call them.
 #pragma once
 
@@ -10,13 +10,14 @@ namespace kvstore {
 // Returns whether the groups are valid and small enough for one request.
 bool fits_message(KeySpan chain, std::span<const wire::Group> groups);
 
-// Returns the keys of a group's blocks [first, end) for one shard.
+// Returns the keys of a KV group's blocks [first, end) for one tensor-parallel rank.
 std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Shard shard,
                                     size_t first = 0, size_t end = SIZE_MAX);
 
-// writers_of_groups() calls `find` for each KV group. For each block from `first` on, `find` fills
-// in the tensor-parallel size that wrote it, or zero if it is missing. With `is_prefix` it may stop
-// at the first missing block. Results for groups after the first may be filled in later.
+// writers_of_groups() runs the `find` callback for each KV group. For each block from index `first`
+// on, the callback stores the writer's tensor-parallel size, or zero for a miss. If `is_prefix` is
+// set, it may stop at the first miss. Only the first group's results must be ready when the
+// callback returns.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,

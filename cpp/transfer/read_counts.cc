@@ -45,8 +45,8 @@ void ReadCounts::matched(Keys keys, size_t hits) {
     const Entry entry = entry_of(key);
     entry.set(std::min(entry.times + 1, kTimesMax));
   }
-  // The remaining keys were counted as misses. Forget their earlier hits, so that a failed get of
-  // them is not counted as well.
+  // The remaining keys were counted as misses. Forget any earlier hits on them, or a get that fails
+  // to find them would also be counted as a failed read.
   for (const BlockKey& key : keys.subspan(hits)) {
     if (const Entry entry = entry_of(key); entry.times > 0) entry.set(0);
   }

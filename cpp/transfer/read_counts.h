@@ -1,8 +1,8 @@
-// ReadCounts collects the client's part of the hit statistics. A server counts the matches that it
-// answers, but only the client knows which other lookups served as a match, and which hits it then
-// failed to read.
+// ReadCounts collects the hit statistics that only the client knows. A server counts prefix matches
+// itself. It cannot tell when the application uses another call, such as exists(), as its cache
+// lookup, or when reading a matched block later fails.
 //
-// A hit is "awaited" from its match until the first attempt to read it.
+// A matched block is called "awaited" until the first attempt to read it.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -24,17 +24,18 @@ class ReadCounts {
 
   // Records a match that the server has already counted. The first `hits` keys were found.
   void matched(Keys keys, size_t hits);
-  // Counts a lookup that the server has not counted. Any status but kMiss is a hit; with `chain`,
-  // the hits end at the first miss. Unless `were_read` is set, the hits are remembered until they
-  // are read.
+  // Counts a lookup that the server has not counted. Any status but kMiss is a hit. If the `chain`
+  // flag is set, only the hits before the first miss count. Unless `were_read` is set, the hits are
+  // remembered, so that a later failure to read them can be counted.
   void looked_up(Keys keys, Statuses statuses, bool chain, bool were_read);
 
-  // Counts failed reads. Only the first attempt to read a block after its hit is counted.
+  // Counts matched blocks that could not be read. Only the first read after a match counts.
   void read(Keys keys, Statuses statuses);
-  // Returns which leased blocks are hits that have not been read yet, for use in read_leased().
-  // Hits that could not be leased are counted as vanished.
+  // Returns which of the leased blocks were matched earlier and are still unread; pass the result
+  // to read_leased(). A matched block that could not be leased is counted as having vanished.
   std::vector<bool> leased(Keys keys, const std::vector<bool>& is_leased);
-  // Counts failed reads under a lease. A block that is read in parts counts only its first failure.
+  // Counts failed reads of leased blocks. A block that is read in several calls counts at most
+  // once.
   void read_leased(std::vector<bool>* awaited, size_t first, Statuses statuses);
   void add_unread(Unread cause, uint64_t blocks);
 

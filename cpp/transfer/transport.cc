@@ -156,7 +156,7 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     const CallLimits own = left.for_chunk();
     PutOutcome done = put_chunk(chunk, first, end, own);
     Status rest = done.statuses.back();
-    // If the previous chunk has already been evicted, the pool cannot hold the whole chain.
+    // If the previous chunk has already been evicted, the pool cannot hold the whole prompt.
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);

@@ -37,10 +37,10 @@ namespace kvstore {
 
 using Memories = std::vector<BlockMemory>;  // Each element is the caller's memory for one block.
 
-// Traffic is the state that the background transfers of one store share.
+// The Traffic struct holds the state that all background transfers of one client share.
 struct Traffic {
   std::atomic<uint32_t> loads{0};  // This many loads are queued or running.
-  // This counter has the number of unfinished saves that a thread has waited for.
+  // This many unfinished saves have priority, because a thread has waited for them.
   std::atomic<uint32_t> urgent_saves{0};
   std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
@@ -55,16 +55,16 @@ struct CallLimits {
   Traffic* traffic = nullptr;  // `traffic` must be set if yield_until or idle_timeout is.
   Nanos yield_until = 0;       // Until this time, a save pauses while loads are pending.
   Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
-  // If this limit is set, a get leaves its SSD blocks for later requests when they exceed the limit
-  // or find no free DRAM (get_in_steps.h).
+  // If not zero, a get promotes blocks from SSD only if they total at most this many bytes and DRAM
+  // is free. Otherwise the blocks are left for follow-up requests (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
   WholeGet* whole_get = nullptr;  // All chunks of one user-level get share this object.
 
   // Returns the limits for copying into granted slots. A deadline that has already passed is
   // extended by timing.call.late_commit.
   CallLimits for_copy() const;
-  // Returns the limits for a chunk that starts now, with the idle timeout turned into a fixed
-  // deadline.
+  // Returns the limits for a chunk that starts now. If the call has a no-progress timeout
+  // (idle_timeout), it is converted to a fixed deadline.
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
@@ -73,7 +73,7 @@ struct CallLimits {
   }
   bool defers() const { return ssd_bytes_max != 0 && waits; }
   void yield_to_loads() const;
-  void note_progress() const;  // Extends the deadline of every transfer with an idle timeout.
+  void note_progress() const;  // Restarts the no-progress timeout of all background transfers.
   bool passed() const {
     return deadline != kNever && monotonic_now() > deadline &&
            (idle_timeout == 0 || for_chunk().passed());
@@ -89,15 +89,15 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// Returns true once a put has spent a quarter of its timeout waiting for the SSD tier. The put then
-// evicts blocks without demoting them.
+// Returns true once a put has spent a quarter of its timeout waiting for blocks to be written to
+// SSD. The put then frees DRAM by dropping blocks instead.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
 
-// A ByteRange selects bytes [first, first + bytes) of each block. With a stride, the selection
-// repeats in every whole stride of the block, and the pieces are concatenated. Only reads accept a
-// stride.
+// A ByteRange selects bytes [first, first + bytes) of each block. With a stride, the block is
+// treated as rows of `stride` bytes; the range is taken from each complete row, and the pieces are
+// concatenated. Only reads accept a stride.
 struct ByteRange {
   uint64_t first = 0;
   uint64_t bytes = UINT64_MAX;  // The default extends to the end of the block.
@@ -110,7 +110,8 @@ struct ByteRange {
   uint64_t size(uint64_t length) const {
     return stride == 0 ? end(length) - first : length / stride * bytes;
   }
-  // Returns whether the range splits a part. Checksums can only verify whole parts.
+  // Returns whether the range starts or ends inside one of the block's checksummed parts. Such a
+  // range cannot be verified on its own.
   bool cuts_parts(uint64_t length, uint64_t part_bytes) const {
     return first % part_bytes != 0 || stride % part_bytes != 0 ||
            (first < length && end(length) != length && bytes % part_bytes != 0);
@@ -129,11 +130,12 @@ struct PutOutcome {
   bool parent_held = true;
   bool stale = false;
   std::string message;
-  bool visible = true;         // If true, a match on any host already finds the blocks.
+  // If true, the stored blocks are already visible to lookups from every host.
+  bool visible = true;
   uint32_t replicas = 1;       // At least this many nodes hold each block.
   std::string device_error{};  // This message is empty unless the GPU failed.
   std::string node{};          // In a cluster, the node at this address took the first copy.
-  NodeLoad load{};             // A node in another process reports its load after the put.
+  NodeLoad load{};             // A remote node reports how full it is after the put.
   // Marks the blocks that were waiting for room as cancelled.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
@@ -157,9 +159,9 @@ struct GetOutcome {
     statuses[block] = status;
     bytes[block] = 0;
   }
-  // Copies the results in `part` to the blocks from `first` on.
+  // Copies one chunk's results into this outcome, starting at block index `first`.
   void merge(size_t first, const GetOutcome& part);
-  // Copies the result at index `item` of `part` to index `block`.
+  // Copies a single result: entry `item` of the chunk's outcome becomes entry `block` of this one.
   void merge(size_t block, const GetOutcome& part, size_t item);
 };
 
@@ -193,9 +195,10 @@ struct PinLimit {
 
 struct Removed {
   size_t count = 0;
-  // Each key has the result bits of wire::Applied. Nodes before wire version 4 return none.
+  // Each key has one byte of flags (see wire::Applied). Nodes before wire version 4 return none.
   std::vector<uint8_t> results{};
-  // In a cluster, this sum of node epochs identifies the set of nodes that applied the removal.
+  // In a cluster, this is a fingerprint of the nodes that removed the blocks: the sum of their
+  // epochs.
   uint64_t reached = 0;
 };
 class AllNodes;  // client/all_nodes.h defines this class.
@@ -227,8 +230,8 @@ class Endpoint {
   virtual const char* name() const = 0;
   virtual std::string reason() const = 0;  // Explains why shared memory is not in use.
   virtual bool local() const = 0;          // Returns whether the node is in this process.
-  virtual bool quick() const = 0;          // Returns true if calls that copy no blocks never wait.
-  virtual uint32_t version() = 0;          // Returns the newest known version of the namespace.
+  virtual bool quick() const = 0;  // Returns true if metadata calls, such as match(), never block.
+  virtual uint32_t version() = 0;  // Returns the newest known version of the namespace.
   virtual uint64_t pool_bytes() = 0;
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
@@ -239,11 +242,12 @@ class Endpoint {
   // Describes how GPU blocks are transferred. The text is empty before use_gpu().
   virtual std::string gpu_path() = 0;
   virtual std::vector<PathReport> paths() = 0;
-  // Announces that another client will soon read the chains that this one gets or puts from now on.
+  // Marks this client as a prefill engine: from now on, the blocks that it gets or puts are
+  // expected to be read soon by a decode engine.
   virtual void begin_handovers() = 0;
   // Asks servers older than wire version `before_wire` to evict this client's blocks by LRU instead
-  // of the adaptive policy. A client needs this if one hit requires several chains, such as one per
-  // KV group.
+  // of the adaptive policy. A client needs this if it stores a prompt as several block sequences
+  // that are only useful together, such as one per KV group.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
   // Sets how many tokens one matched key represents.
   virtual void set_block_tokens(uint32_t tokens) = 0;
@@ -260,12 +264,14 @@ class PutCalls {
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                               const CallLimits& limits) = 0;
-  // Retries the items that found no space. If limits.waits is set, it tries until the deadline.
+  // Retries the blocks that found no space. If limits.waits is set, it tries until the deadline.
   virtual void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) = 0;
-  // Writes the range of every granted item. REQUIRES: the range consists of whole parts.
+  // Writes the given byte range of every block that has a reserved slot.
+  // REQUIRES: the range is aligned to checksum boundaries.
   virtual Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
-  // Commits the granted items before `end`, and aborts the others with the status `otherwise`.
+  // Commits the reserved blocks before index `end`. The rest are aborted, and get the status given
+  // in the last argument.
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
   // Writes whole blocks and commits what was written. A transport may overlap the two steps.
   virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -287,7 +293,7 @@ class GetCalls {
   virtual GetOutcome get(KeySpan keys, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) = 0;
-  // Fills items [first, first + blocks.size()). REQUIRES: the range has no stride.
+  // Reads leased blocks [first, first + blocks.size()). REQUIRES: the range has no stride.
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                           const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
@@ -305,7 +311,7 @@ class KeyCalls {
  public:
   virtual ~KeyCalls() = default;
   // Counts the consecutive stored blocks after the first `skip`, without marking them as used. With
-  // several ranks, a block counts only if all its shards are stored.
+  // tensor parallelism, a block counts only if it is stored for every rank.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
   // Works like exists(), for a scheduler that uses it in place of match(). It also refreshes
@@ -319,8 +325,9 @@ class KeyCalls {
   virtual void add_client_counters(wire::ClientCounters client_counters) = 0;
   // Reports where the matched prefix ends, and why. The hit statistics do not count this call.
   virtual wire::Explained explain(KeySpan keys, uint16_t ranks) = 0;
-  // Returns the keys' tiers on this host, and the keys whose tier there has changed since the last
-  // call. REQUIRES: one caller at a time.
+  // Returns in which tier (DRAM or SSD) this host stores each key. Also lists the keys whose tier
+  // has changed since the last call.
+  // REQUIRES: one caller at a time.
   virtual wire::Watched watch(KeySpan keys) = 0;
   // Applies the operation to the keys, and returns how many stored blocks it applied to.
   virtual size_t apply(KeyOperation operation, KeySpan keys) = 0;
@@ -328,8 +335,9 @@ class KeyCalls {
   virtual size_t pin_for(KeySpan keys, PinLimit limit) = 0;
   virtual Removed remove(KeySpan keys) = 0;
   virtual AllNodes* all_nodes() = 0;  // Returns null unless the store is a cluster.
-  // Asks a cluster to copy the blocks to the address `node` or, if that is empty, up to their
-  // replica count. Waits at most until the deadline, and returns how many blocks are in place.
+  // Asks a cluster to copy the blocks to the given node. If `node` is empty, the cluster creates
+  // any missing replicas instead. Waits at most until the deadline, and returns how many blocks
+  // have the requested copies.
   virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) = 0;
 };
 
@@ -362,11 +370,12 @@ class Transport : public Endpoint,
 
 // ---- calls in chunks
 
-// A call with an idle timeout records progress each time it has moved this much host memory.
+// A call with a no-progress timeout restarts that timeout each time it has moved this many bytes of
+// host memory.
 inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
 
-// Returns the end of the longest run of blocks from `first` on that has at most `bytes_max`; the
-// run has at least one block.
+// Returns the end index of the chunk that starts at block `first`. The chunk has as many blocks as
+// fit into `bytes_max`, but at least one.
 size_t chunk_end(std::span<const uint64_t> lengths, size_t first, uint64_t bytes_max);
 std::vector<uint64_t> lengths_of(const Memories& blocks);
 uint64_t total_bytes(const Memories& blocks);
@@ -382,8 +391,8 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
   for (const size_t i : wanted) picked.push_back(all[i]);
   return picked;
 }
-// Returns a request that puts only blocks [first, end), with all earlier keys as its skipped
-// prefix.
+// Returns a request that puts only blocks [first, end). All earlier keys become its prefix, for
+// which no bytes are sent.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
 // put_in_chunks() sends each chunk as a separate put, so that a timeout does not lose earlier
@@ -403,7 +412,7 @@ using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLi
 GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
                          const GetChunk& get_chunk);
 
-// A removal or clear throws NotJournaled if a restart of the node could undo it.
+// Removing or clearing blocks throws NotJournaled if a restart of the node could bring them back.
 struct NotJournaled : std::system_error {
   explicit NotJournaled(const std::string& nodes = "")
       : std::system_error(
