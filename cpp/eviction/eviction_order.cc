@@ -22,7 +22,8 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    // The block rejoins its list with the new time, or it would be evicted before its children.
+    // The block was taken off its eviction list while leased or pinned. Reinsert it with the new
+    // access time, so that it is not evicted before the blocks that follow it in the prompt.
     unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);
@@ -82,7 +83,8 @@ void EvictionOrder::publish(const LockedStripe& stripe, SizeClass size_class) {
     std::atomic<Stamp>& published = oldest(size_class, list, stripe->number);
     const Stamp before = published.load(std::memory_order_relaxed),
                 stamp = policies_[stripe].oldest(size_class, list);
-    // A redundant store would invalidate the cache line that the evictor reads.
+    // Skip the write if nothing changed, since it would invalidate a CPU cache line that the
+    // evictor reads.
     if (stamp == before) continue;
     published.store(stamp, std::memory_order_relaxed);
     if (stamp == kNoStamp || before == kNoStamp)

@@ -1,6 +1,6 @@
-// EvictionOrder orders the blocks in DRAM for eviction. It owns one Policy per stripe, and
-// publishes summaries per size class and per frame that the evictor reads without a lock. It only
-// proposes victims, and evicts nothing.
+// EvictionOrder sorts the blocks in DRAM for eviction. Each stripe of the block table has its own
+// Policy. The evictor compares stripes without locking them, by reading the access times that this
+// class publishes for each size class and memory frame. The class itself evicts nothing.
 // Threads: any.
 #pragma once
 
@@ -14,10 +14,11 @@ class EvictionOrder {
  public:
   EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
-  // The adaptive policy uses three lists: blocks without a hint, blocks with one, and blocks
-  // reserved for a decode engine (planned_order.h).
+  // The adaptive policy keeps three eviction lists: blocks without an eviction hint, blocks with a
+  // hint, and blocks that a decode engine has yet to read (planned_order.h).
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
-  // Blocks last accessed before the returned time are no longer reserved for a decode engine.
+  // Returns the time one minute ago. A block that has waited since then for a decode engine to read
+  // it loses its protection from eviction.
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
@@ -40,23 +41,25 @@ class EvictionOrder {
     uint32_t stripe = 0;
     unsigned list = 0;
   };
-  // Returns the next victim of a size class. If the victim is not older than `limit`, no block of
-  // the class is. Blocks reserved for a decode engine come last, unless they are the majority.
+  // Returns the next block to evict from a size class, preferring one last accessed before `limit`.
+  // Blocks that a decode engine has yet to read are chosen last, unless they make up more than half
+  // of the size class.
   Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {
     return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;
   }
-  // Rechecks a victim under its stripe's lock, and returns its id. Returns kNotHere if the block
-  // was accessed meanwhile, or is leased or pinned; in the latter case it leaves its list until
-  // idle.
+  // Checks, now that the stripe is locked, that the victim can still be evicted, and returns its
+  // id. Returns kNotHere if the block was just accessed, or is leased or pinned. A leased or pinned
+  // block is also taken off its eviction list until it is released.
   uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
   Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
   struct FrameUse {
     std::atomic<uint32_t> busy{0};  // Counts the frame's small blocks that are leased or pinned.
     // Holds the latest access time of any block in the frame, including blocks since dropped.
     std::atomic<Stamp> youngest{0};
-    std::atomic<SizeClass> size_class;  // Holds the size class of the frame's latest block.
+    // Holds the size class of the block that was most recently added or accessed in this frame.
+    std::atomic<SizeClass> size_class;
   };
   const FrameUse& frame(uint32_t number) const { return frames_[number]; }
   std::vector<Shape> shapes_in_use() const;
@@ -77,9 +80,11 @@ class EvictionOrder {
   const unsigned num_lists_ = rule_.num_lists();
   alignas(64) PerStripe<Policy> policies_{rule_};
   const std::unique_ptr<FrameUse[]> frames_;
-  // Holds the oldest access time per size class, list and stripe. Writers hold the stripe's lock.
+  // Holds the oldest access time of every eviction list. An element is written only under the lock
+  // of the stripe that owns the list.
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;
-  // For each size class and list, a bitmask shows the stripes in which that list is not empty.
+  // Each eviction list of each size class has a bitmask here. Bit i is set if stripe i has blocks
+  // on that list.
   std::vector<std::atomic<uint64_t>> occupied_;
   static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};

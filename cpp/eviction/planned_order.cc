@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// A block older than this many microseconds joins the retained list as its newest entry, because
-// searching for its sorted position would take too long.
+// Retained blocks are kept in a list sorted by access time, and inserting far from its newest end
+// is slow. A block older than this many microseconds is therefore inserted as if just accessed.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -72,8 +72,9 @@ void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool
   evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
-// Removes a block from both its tenant's evict-first queue and the shared one, because the tenant
-// may have gained or lost a quota since the block was queued.
+// Takes a block off the evict-first queues. A tenant with a quota has its own queue, and all other
+// tenants share one. Both queues are checked, because the quota may have been added or removed
+// since the block was queued.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
@@ -99,8 +100,8 @@ void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// Other puts may have committed since this put began, so its blocks are assigned their grace period
-// only now.
+// Grace periods, which protect new blocks from eviction, are numbered in commit order. Other puts
+// may have committed since this put began, so its blocks get their final number here.
 void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
                            uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
@@ -127,7 +128,8 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
     const LockedEntry found = stripes_.lock_entry(ref);
     if (marks_[found.stripe][found.id].deferred) stamp = order_.stamp_of(found.stripe, found.id);
   }
-  std::ranges::sort(ended);  // Sorting by access time queues a suffix before its prefix.
+  // A prompt's later blocks have older access times, so sorting makes them the first to be evicted.
+  std::ranges::sort(ended);
   for (const auto& [stamp, ref] : ended) {
     const LockedEntry found = stripes_.lock_entry(ref);
     Mark& mark = marks_[found.stripe][found.id];
@@ -136,8 +138,8 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Reapplies a block's evict-first hint after its grace period has begun or ended. The hint is
-// deferred while the period lasts.
+// Applies a block's evict-first hint again when its grace period (the protection that follows a
+// put) begins or ends. The hint has no effect during that period.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {

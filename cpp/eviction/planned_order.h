@@ -13,9 +13,8 @@
 //   awaited       The block is reserved for a decode engine (a *handover*). It cannot be overdue
 //                 for a minute, and its first read makes it unclassified.
 //
-// EvictionOrder has separate lists for unclassified, awaited and other blocks. It chooses the
-// victim unless a recent plan is active and supplies one. Under other policies this class does
-// nothing.
+// Victims come from the eviction plan while that plan is active and up to date, and from
+// EvictionOrder otherwise. This class does nothing unless the policy is adaptive.
 // Threads: any. mutex_ may be taken while a stripe is locked.
 #pragma once
 
@@ -30,7 +29,8 @@ namespace kvstore {
 enum class Exemption : uint8_t {
   kNone,
   kUnchained,  // The block is treated as a standalone object, not as part of a prompt.
-  kHandover,   // The block is reserved for a decode engine's first read, for up to a minute.
+  // The block is protected from eviction until a decode engine reads it, for at most a minute.
+  kHandover,
 };
 
 class PlannedOrder {
@@ -47,28 +47,31 @@ class PlannedOrder {
   bool on() const { return on_; }
 
   // ---- called by BlockTable
-  // Allocates the state for a new entry. This may throw bad_alloc, so that exempt() never does.
+  // Allocates the eviction state of a new entry in advance, so that exempt() need not allocate. May
+  // throw bad_alloc.
   void make_room(const LockedStripe& stripe, uint32_t id);
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // Protects the block from eviction for the grace period of the next put to commit.
+  // Protects the block from eviction for a short grace period, as if it belonged to the next put
+  // that commits.
   void protect(const LockedStripe& stripe, uint32_t id);
-  // Returns whether a prefix block, in either tier, is close enough to the start of its prompt to
-  // be protected along with a put's new blocks. A client's explicit touch has no such limit,
-  // because it may replace a put of blocks that are already stored.
+  // A put briefly protects its new blocks from eviction, along with the first prefix_bytes_max_
+  // bytes of their prompt. Returns whether this block lies within those bytes. The limit does not
+  // apply to a client's explicit touch, which counts as a put of every touched block.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
   void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Starts the grace period of a committed put. The first `num_prefix` keys are its prefix.
+  // Starts the grace period in which a committed put's blocks are not evicted. The first
+  // `num_prefix` keys are the prompt's earlier blocks, which the put did not write.
   // REQUIRES: no stripe is locked. The same holds for hand_over() and renew().
   void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
-  // Reserves blocks that a prefill engine has used, until a decode engine reads them.
+  // Protects a prefill engine's blocks from eviction until a decode engine reads them.
   void hand_over(KeySpan keys, const Namespace& space);
-  // Adopts the plan's age limits and extends its lifetime. The caller applies the per-block hints
-  // with classify().
+  // Takes the age limits for blocks from a newly received eviction plan, and postpones the plan's
+  // expiry. The caller applies the plan's per-block hints separately, with classify().
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- eviction hints
@@ -76,21 +79,22 @@ class PlannedOrder {
   // last-access time.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
-  // Returns whether the node evicts by the plan. A standalone node's plan does not expire while the
-  // node is idle, since the next call renews it.
+  // Returns whether the node currently follows the eviction plan. A standalone node ignores the
+  // plan's expiry time here, because it renews the plan itself on the next client request.
   bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
   // ---- victim selection
   bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
-  // Returns whether the plan overrides LRU for the next victim. It does not while the least
-  // recently used block is due for eviction anyway.
+  // Returns whether the eviction plan, rather than LRU, chooses the next victim. Returns false if
+  // the plan would pick the least recently used block anyway.
   bool decides() const;
   // Returns the last-access time of the oldest block that is past its age limit, or kNoStamp.
   Stamp oldest_overdue() const { return overdue().victim.stamp; }
   Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
   uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
-  // Returns whether the block is retained or reserved for decode, and so is kept past its LRU age.
+  // Returns whether the block should stay even when LRU would evict it, because the eviction plan
+  // retains it or a decode engine has yet to read it.
   bool spares(const LockedStripe& stripe, uint32_t id) const;
   // Both functions return a victim of any size that is neither leased nor pinned. A null `tenant`
   // means any tenant.
@@ -108,9 +112,11 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // True if grace_ references this entry, possibly for a block that had the entry earlier.
+    // True if grace_ holds a reference to this table entry. Entries are reused, so the reference
+    // may have been added for an earlier block.
     bool in_grace : 1 = false;
-    // Holds the low bits of the number of the put whose grace period protects the block.
+    // Identifies the put that protects this block from eviction. Only the low bits of the put's
+    // sequence number are stored.
     uint32_t put : kPutBits = 0;
     uint32_t place = 0;  // Gives the block's position in the evict-first queue.
   };
@@ -133,13 +139,14 @@ class PlannedOrder {
   const uint64_t prefix_bytes_max_;
   PerStripe<std::vector<Mark>> marks_;  // The index is the entry id.
   std::atomic<uint64_t> until_{0};      // The current plan expires at this BatchClock time.
-  // Blocks last accessed before their list's cutoff time are the preferred victims.
+  // Holds one cutoff time for blocks without an eviction hint, and one for blocks with a hint.
+  // Blocks not accessed since their cutoff are evicted before all others.
   std::array<std::atomic<Stamp>, 2> overdue_before_{};
   std::atomic<uint64_t> evict_first_bytes_{0};
   std::atomic<int64_t> gain_ppm_{0};
   std::mutex mutex_;  // Guards evict_first_, last_place_ and grace_.
-  // Each tenant's evict-first blocks are queued in the order of their hints. Tenants without a
-  // quota share the null key.
+  // Queues each tenant's evict-first blocks in the order in which they were marked. All tenants
+  // without a quota share the queue under nullptr.
   std::map<const Tenant*, std::set<std::pair<uint32_t, EntryRef>>> evict_first_;
   uint32_t last_place_ = 0;
   Grace grace_;

@@ -9,14 +9,15 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};
-  // The first KV group's whole blocks cover this many keys of `chain`.
+  // Each block of the first KV cache group spans `first.step` keys, so `end` is the prompt's length
+  // rounded down to whole blocks of that group.
   const size_t end = own.size() * first.step;
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
   for (const wire::Group& group : groups.subspan(1)) {
     size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
-    // Sliding-window blocks are sorted last, since the conversation's next turn needs different
-    // ones.
+    // Sliding-window blocks go at the end of the merged list, because the window will have moved
+    // past them by the conversation's next turn.
     for (const BlockKey& key :
          keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
       by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);

@@ -1,4 +1,5 @@
-// Prompts queues matched prompts until the eviction plan (policy/plan.h) takes them in a batch.
+// The Prompts class queues the prompts that clients have looked up, until the eviction plan
+// (policy/plan.h) processes them in a batch.
 // Threads: any.
 #pragma once
 
@@ -12,8 +13,9 @@
 
 namespace kvstore {
 
-// Merges the blocks that a full hit needs from all KV groups into one chain for the eviction plan.
-// The result ends with the first group's last block, which every save stores.
+// The eviction plan expects one key list per prompt, but a hybrid model has several KV cache
+// groups. Returns a single list of all blocks needed for a full hit. The list ends with the first
+// group's last block, because an engine always saves that block.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);
@@ -38,7 +40,8 @@ class Prompts {
   void add(wire::Prompt prompt, Nanos now);
   size_t num_keys() const { return num_keys_.load(std::memory_order_relaxed); }
   std::vector<wire::Prompt> take_all();
-  // Passes queued prompts to the plan, oldest first, until their work_for() adds up to `work_max`.
+  // Passes queued prompts to the eviction plan, oldest first. Stops once their total cost, as
+  // estimated by work_for(), reaches `work_max`.
   void feed(Plan& plan, size_t work_max,
             const std::function<Plan::Tenant(const std::string&)>& tenant);
 

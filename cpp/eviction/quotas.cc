@@ -4,13 +4,15 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
-// Comparisons of memory usage allow this margin, as a fraction of the node's or cluster's memory.
+// Two memory usages count as about equal if they differ by less than this fraction of the capacity.
 constexpr double kLittle = 1.0 / 16;
-// A tenant still counts as over its quota for this many microseconds after it last was.
+// After a tenant drops below its quota, it is still treated as over quota for this many
+// microseconds.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// An over-quota tenant's blocks count as reclaimable only if they fill at least 1/8 of the node.
-// With less, the tenant's puts would evict its newest blocks.
+// A node advertises an over-quota tenant's memory as reclaimable only if the tenant fills at least
+// 1/8 of the node. If new puts were directed to a smaller area, they would evict blocks that the
+// tenant has only just stored.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -54,8 +56,8 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
   if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
 }
 
-// As a side effect, uses() charges each tenant for the SSD bytes that its namespaces had before
-// they were assigned to it.
+// This call also recomputes each tenant's SSD usage, because a namespace may already have had
+// blocks on SSD when it was assigned to its tenant.
 std::vector<wire::NamespaceUse> Quotas::uses() {
   std::vector<wire::NamespaceUse> all;
   std::map<Tenant*, int64_t> on_ssd;
@@ -83,7 +85,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // Refusing a pin is final, so pinned bytes are not extrapolated to the other nodes.
+    // DRAM and SSD usage on other nodes is estimated from the growth on this node. Pinned bytes are
+    // not estimated, because an overestimate would wrongly refuse a client's pin.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -171,9 +174,9 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Returns the fraction of its quota at which a tenant counts as over it. Free reserves, unfinished
-// puts and rounding use memory that no tenant is charged for. If quotas were not scaled down to
-// match, a full pool could have no tenant over its quota even though the quotas add up to the pool.
+// Returns the fraction of its quota that a tenant may use before it counts as over quota. The
+// fraction is below 1 because free slots, unfinished puts and padding are charged to no tenant.
+// Without this correction, the pool could fill up while every tenant is still below its quota.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -193,8 +196,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// Returns true if this node is filled by tenants that are within their quotas, while other nodes
-// have memory that such tenants do not use.
+// Returns true if the tenant's put should go to another node: this node is full of blocks that are
+// within their tenants' quotas, but the cluster as a whole is not.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -207,8 +210,9 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant may evict only its own blocks if it is over its quota, or if it would otherwise displace
-// tenants that are within theirs. If that frees no space, the put moves on to the next node.
+// A tenant is restricted to evicting its own blocks in two cases: it is over its quota, or the
+// other tenants on this node are within their quotas and other nodes have room. If the tenant
+// cannot free enough space, the put moves on to the next node.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;

@@ -2,9 +2,9 @@
 // cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
 // itself.
 //
-// The master's totals are about 100 ms old, and a fast writer stores a lot in that time. A node
-// therefore assumes that usage on the other nodes has changed like its own, in proportion to their
-// memory.
+// The cluster-wide usage that the master reports is about 100 ms old, and a fast writer stores a
+// lot in that time. A node therefore extrapolates: it assumes that a tenant's usage has since
+// changed on every node as it has locally, scaled by each node's memory.
 // Threads: any. No other lock is taken while a mutex of this file is held.
 #pragma once
 
@@ -26,8 +26,9 @@ class Account {
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // Sets the quota to `most` bytes. The tenant had `used` bytes in the cluster when it had `here`
-  // bytes on this node. Each further local byte counts as `scale` bytes in the cluster.
+  // Sets the cluster-wide quota, in bytes. The arguments `used` and `here` are the tenant's last
+  // reported usage in the cluster and on this node. Each byte added locally after that report is
+  // assumed to add `scale` bytes in the cluster.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -40,18 +41,19 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
-  // A tenant with an SSD quota gets a nonzero write stream, and with it SSD regions of its own.
+  // A tenant with an SSD quota gets a nonzero stream id, which directs its writes to SSD regions
+  // that no other tenant uses.
   std::atomic<uint32_t> ssd_stream{0};
-  // The tenant counts as over its quota until this BatchClock time, because its usage dips briefly
-  // while a put is in progress.
+  // The tenant is treated as over quota until this BatchClock time. The delay hides the brief dip
+  // in usage when a put has evicted old blocks but not yet committed the new ones.
   std::atomic<uint64_t> beyond_until{0};
 
  private:
   friend class Quotas;
   // Guards by_age_.
   std::mutex mutex_;
-  // Orders the tenant's DRAM blocks by their last-access time at insertion. To keep reads cheap, an
-  // access does not update the set; Quotas::oldest() reinserts the stale entries that it finds.
+  // Orders the tenant's DRAM blocks by last-access time. To keep reads cheap, a read does not
+  // update this set. Instead, Quotas::oldest() corrects outdated entries as it finds them.
   std::set<std::pair<Stamp, EntryRef>> by_age_;
 };
 
@@ -64,13 +66,13 @@ class Quotas {
          uint64_t pool_bytes, double pin_fraction);
 
   // ---- the exchange with the master
-  // Assigns a namespace to the label's tenant and model. Later labels are ignored.
+  // Assigns a namespace to the tenant and model named in `label`. Only the first assignment counts.
   void bind(Namespace& space, const wire::Label& label);
   // Returns the usage of every namespace, in a stable order.
   std::vector<wire::NamespaceUse> uses();
   using Uses = std::map<std::string, wire::Use>;
-  // Applies the master's quotas and cluster totals. `reported` is the usage of this node that those
-  // totals include.
+  // Applies the quotas and cluster-wide usage received from the master. The `reported` argument is
+  // this node's own usage, as the master knew it when it computed the totals.
   void set(std::span<const wire::Quota> quotas, const Uses& reported, uint64_t cluster_bytes);
 
   // ---- called by BlockTable
@@ -78,8 +80,9 @@ class Quotas {
   void remove(const LockedStripe& stripe, uint32_t id);
   // Adds the block to its tenant's eviction candidates, unless it is already among them.
   void list(const LockedStripe& stripe, uint32_t id);
-  // Charges a block's first pin to its tenant, or returns false if that exceeds a limit. A `moved`
-  // pin came with a copied or restored block, and the cluster's quota already includes it.
+  // Adds a newly pinned block to its tenant's pinned bytes, or returns false if that would exceed a
+  // limit. Set `moved` if the block was already pinned on another node or before a restart; the
+  // cluster-wide quota is then not checked again.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }

@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// A size class takes a frame from another only if the other's oldest block is this many times as
-// old as its own. Otherwise two classes would take frames from each other forever.
+// Size class A takes a memory frame from size class B only if B's oldest block is this many times
+// older than A's. Without this margin, the two would pass frames back and forth forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace
@@ -22,15 +22,15 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
   return Query{oldest_except(size_class), nullptr, size_class};
 }
 
-// Returns a victim under the active plan. Blocks that are past their LRU age and not retained are
-// evicted before the blocks marked evict-first.
+// Returns the next victim according to the eviction plan. Blocks that LRU would already have
+// evicted go first, unless the plan retains them. Blocks marked evict-first go next.
 std::optional<LockedEntry> Victims::given_up(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
     if (found && !planned_.spares(found->stripe, found->id)) return found;
   } else if (const Stamp overdue = planned_.oldest_overdue(); overdue != kNoStamp) {
-    // The limit keeps an incoming replica from evicting newer blocks, and a put from evicting its
-    // own prefix.
+    // Blocks accessed since `query.limit` must stay. Otherwise an incoming replica could evict
+    // blocks newer than itself, or a put could evict the earlier blocks of its own prompt.
     if (overdue >= query.limit) return std::nullopt;
     if (auto found = planned_.first_overdue()) return found;
   }
@@ -44,7 +44,8 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);
     if (id == kNotHere) continue;
-    // The length_aware policy backdates blocks, so the real last-access time is checked as well.
+    // The length_aware policy sorts blocks as if they were older than they are, so the real
+    // last-access time must be checked too.
     if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;
     return LockedEntry{std::move(stripe), id};
   }
@@ -56,8 +57,8 @@ bool Victims::is_much_older(Stamp other, Stamp own) const {
   return other != kNoStamp && (own == kNoStamp || age(other) > kStealAgeRatio * age(own));
 }
 
-// One scan caches the oldest 1/16 of the frames for later calls. An access only makes a frame
-// newer, so the oldest cached frame whose time is unchanged is still the oldest overall.
+// Scanning all frames is slow, so each scan remembers the oldest 1/16 of them for later calls. A
+// remembered frame is skipped if it has been accessed since the scan.
 std::optional<Victims::AgedFrame> Victims::oldest_frame(SizeClass own, Stamp limit,
                                                         std::span<const uint32_t> passed) {
   constexpr size_t kNotedShare = 16;

@@ -19,20 +19,22 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query restricts the choice of victim. With neither a tenant nor a size class, only an active
-  // eviction plan can supply one.
+  // A Query restricts which block may be chosen for eviction. If it names neither a tenant nor a
+  // size class, it finds a block only while an eviction plan is active.
   struct Query {
     // Blocks accessed at or after this time are spared, unless they are marked evict-first.
     Stamp limit = kNoStamp;
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
-    // If true, blocks that the plan retains are spared, because the space is not needed yet.
+    // If true, blocks that the eviction plan retains are not chosen. Background eviction sets this
+    // flag while it can afford to wait for better victims.
     bool spares_retained = false;
   };
   // Returns the next victim, which is neither leased nor pinned, with its stripe locked.
   std::optional<LockedEntry> next(const Query& query);
-  // Returns a query for evicting several blocks of one size class in a row, until another class has
-  // the oldest block. Returns nullopt while a quota or the plan may prefer other victims.
+  // Returns a query that selects the blocks of this size class that are older than all blocks of
+  // other classes, so that they can be evicted in a batch. Returns nullopt if quotas or an eviction
+  // plan affect the eviction order.
   std::optional<Query> batch_query(SizeClass size_class) const;
   // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
@@ -59,21 +61,22 @@ class Victims {
   int64_t num_blocks(const Shape& shape) const { return order_.num_blocks(shape); }
   Stamp oldest_of(SizeClass size_class) const { return order_.first_of(size_class).stamp; }
   Stamp oldest_except(SizeClass size_class) const { return order_.oldest_stamp(size_class); }
-  // Returns whether another size class's oldest block is so much older than this class's oldest
-  // that the other class should give up a frame.
+  // Compares the oldest access times of two size classes. Returns true if the other class's block
+  // is so much older that its class should give up a memory frame.
   bool is_much_older(Stamp other, Stamp own) const;
   bool is_busy(uint32_t frame) const {
     return order_.frame(frame).busy.load(std::memory_order_relaxed) > 0;
   }
   using AgedFrame = std::pair<Stamp, uint32_t>;
-  // Returns the least recently used idle frame of another size class, with its last-access time.
-  // The frames in `passed` are skipped.
+  // Returns the least recently used frame that belongs to another size class and has no leased or
+  // pinned block, along with its last-access time. Frames in the `passed` list are skipped.
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Returns the last-access time of the next victim. Under an active plan, a victim counts as at
-  // least as old as the blocks that LRU would be evicting.
+  // Returns the last-access time of the next block to be evicted. An active eviction plan may evict
+  // recent blocks, so the result is then capped at the access time of the block that LRU would
+  // evict.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -87,11 +90,13 @@ class Victims {
   Quotas& quotas_;
   PlannedOrder& planned_;
   std::atomic<uint64_t> num_frame_scans_{0};
-  // OldFrames caches one size class's search for old frames in the other classes.
+  // A size class that needs memory searches the other size classes for old frames to take over.
+  // OldFrames caches the result of that search.
   struct OldFrames {
     std::vector<AgedFrame> noted;  // Lists the least recently used frames, with the oldest last.
     Stamp none_before = 0;         // A search found no frame older than this.
-    // This many calls skip the search. It is then repeated, since busy frames may have become idle.
+    // After a failed search for an old frame, this many calls return without searching. The search
+    // is then retried, since leases and pins may have been released.
     uint32_t skips = 0;
   };
   std::mutex mutex_;

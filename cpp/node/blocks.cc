@@ -65,8 +65,8 @@ Blocks::Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& opti
               options.reserve_blocks),
       replicas(stripes, namespaces, clock, quotas, tier_index, tombstones, table, evictor),
       scrubber(segment, stripes, table) {
-  // New blocks must be more recent than those restored from the SSD, so the clock starts at the
-  // current time even if it only counts calls afterwards.
+  // New blocks must get later access times than the blocks restored from the SSD, so the logical
+  // clock is advanced to the current time.
   if (tier != nullptr) clock.skip_to(BatchClock::at(now));
 }
 
@@ -114,7 +114,8 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
   return listed;
 }
 
-// Changes made during a stripe's resync are logged, and the next call returns them.
+// A resync lists all blocks of a stripe. Blocks that change during the listing are logged as usual,
+// and the next call returns those changes.
 std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
@@ -141,8 +142,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   return all;
 }
 
-// The SSD extends the reported eviction age only if it admits every block. Otherwise a new block
-// may be lost as soon as it leaves DRAM.
+// The reported eviction age says how long an unused block survives on this node. Time on the SSD
+// counts only if the SSD accepts every block, since a block may otherwise be lost on leaving DRAM.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
   const Stamp victim = victims.next_stamp(BatchClock::at(now));
@@ -166,9 +167,10 @@ uint64_t Blocks::mean_block_bytes() const {
   return blocks == 0 ? 0 : pool_.taken_bytes() / blocks;
 }
 
-// Returns how much can be put before a block that the plan retains is lost. There is no limit with
-// an SSD tier, where victims are only demoted, or while blocks past their LRU age can be evicted
-// and no tenant is at its quota.
+// Returns how many bytes can be put before the node loses a block that the eviction plan wants to
+// retain. The result is unlimited on a node with an SSD tier, where evicted blocks move to disk. It
+// is also unlimited while there are blocks old enough for LRU to evict, unless a tenant is at its
+// quota.
 uint64_t Blocks::spare_bytes(Nanos now) const {
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());

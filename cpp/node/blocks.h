@@ -23,12 +23,14 @@ class Blocks {
   Blocks(Segment& segment, Pool& pool, Tier* tier, const NodeOptions& options, uint64_t seed,
          Nanos now);
 
-  // Reserves a slot for one block, evicting if necessary. Returns kOk with the slot in `taken`,
-  // kExists if the block is already stored (it is then touched), kStale or kOutOfSpace.
+  // Reserves a slot for one block, evicting if necessary. On kOk, the slot is returned in `*taken`.
+  // If the block is already stored, updates its access time and returns kExists. May also return
+  // kStale or kOutOfSpace.
   Status reserve(const BlockKey& key, const Namespace& space, uint32_t version, uint64_t length,
                  Stamp stamp, const EvictionLimits& limits, Pool::Taken* taken);
-  // This fast path gives free slots to a put's leading new blocks, locking the pool only once. It
-  // evicts nothing, and leaves the remaining blocks to reserve().
+  // This fast path reserves free slots for a put while locking the pool only once. It evicts
+  // nothing, and stops at the first block that is already stored. The caller uses reserve() for the
+  // remaining blocks.
   void reserve_free(KeySpan keys, std::span<const uint64_t> lengths, const Namespace& space,
                     GrantBatch* grants);
   // Records that a put found no space for this block, so that a later miss can be explained.

@@ -1,7 +1,6 @@
 // ChangeLog queues, for each master, the block changes that have not been reported yet. A change is
-// logged under the same stripe lock that covers it, so a master's index may lag but always
-// converges. The log also records why blocks were dropped, so that the node and the masters can
-// explain misses.
+// made and logged under one lock, so a master's index may lag but always converges. The log also
+// records why blocks were dropped, so that the node and the masters can explain misses.
 // Threads: any.
 #pragma once
 
@@ -31,7 +30,7 @@ class ChangeLog {
       if (log.synced) log.events.push_back({key, tier});
     }
   }
-  // Records why a block has left its last tier or was refused.
+  // Records why the node no longer holds a block in any tier, or why it refused to store the block.
   void add_eviction_record(const LockedStripe& stripe, const BlockKey& key, const Namespace& space,
                            Cause cause) {
     const EvictionRecord eviction_record{block_name(key, space.seed), cause};
@@ -45,8 +44,9 @@ class ChangeLog {
   bool is_synced(const LockedStripe& stripe, size_t master) const {
     return logs_[stripe][master].synced;
   }
-  // Takes a stripe's unreported changes. If the result has `whole` set, a resync is due, and the
-  // caller must add all of the stripe's blocks.
+  // Returns a stripe's unreported changes, and clears them. If the result's `whole` flag is set,
+  // the master needs a full resync, and the caller must add all of the stripe's blocks to the
+  // result.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
@@ -64,7 +64,8 @@ class ChangeLog {
 
   Watches& watches() { return watches_; }
 
-  // Remembers a key that was evicted from its last tier, if NodeOptions::log_evictions is set.
+  // Records the key of an evicted block that is now in neither DRAM nor SSD. Does nothing unless
+  // NodeOptions::log_evictions is set.
   void add_evicted(const BlockKey& key) {
     if (!log_evictions_) return;
     const std::lock_guard lock(mutex_);
@@ -79,7 +80,7 @@ class ChangeLog {
   // A log that outgrows this limit is discarded, and the stripe is resynced instead.
   static constexpr size_t kEventsMax = 16384;
   struct Log {
-    bool synced = false;  // True if the master was sent every change that precedes `events`.
+    bool synced = false;  // True if the master is up to date except for the changes in `events`.
     StripeItems<BlockEvent> events;
     StripeItems<EvictionRecord> eviction_records;
   };

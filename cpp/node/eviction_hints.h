@@ -16,8 +16,9 @@ class EvictionHints {
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
   using Spaces = std::vector<const Namespace*>;
-  // Applies the hint `retain`, if given, and returns whether the node holds the block. `demoted` is
-  // the result of spaces(). `place` breaks ties between blocks that get the same `now`.
+  // Returns whether the node holds the block. If `retain` has a value, also marks the block as
+  // retained (true) or evict-first (false). Pass the result of spaces() as the `demoted` argument.
+  // The `place` argument is the hint's position in its batch, and orders blocks with equal times.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

@@ -3,13 +3,14 @@
 namespace kvstore {
 namespace {
 
-// Keeping slots free lowers the hit ratio, so the default reserve is small. For each block size it
-// is limited by these three: a byte count, a slot count, and 1/16 of that size's blocks.
+// The evictor keeps a reserve of free slots for each block size. Free slots lower the hit ratio, so
+// the default reserve is the smallest of 64 MiB, 256 slots, and 1/16 of the blocks of that size.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// Evict-first hints may arrive late or be deferred by a grace period. Background eviction therefore
-// spares retained blocks until only 1/4 of the free-slot reserve is left.
+// Background eviction prefers to wait for evict-first hints, which may be delayed, rather than
+// evict blocks that the eviction plan retains. It stops waiting when only 1/4 of the reserve of
+// free slots is left.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -43,7 +44,8 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
 std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
                                                       const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // Any tenant may take a free slot that the reserves do not need, even on a node that is evicting.
+  // If more slots are free than the evictor keeps in reserve, any tenant may take one, regardless
+  // of its quota.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
       unreserved_bytes() >= length &&
@@ -67,8 +69,8 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
-// Takes one eviction step towards a free slot of this shape. Returns false if all candidates are
-// leased, pinned or too recent.
+// Evicts one block or empties one frame, to help make room for a block of the given size. Returns
+// false if all candidates are leased, pinned or too recently used.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (growing() || table_.num_evictable() == 0) return false;
   // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
@@ -79,12 +81,14 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // Another size class loses a frame only if all its blocks are older than this class's oldest.
+  // Take a frame from another size class only if every block in that frame is older than the oldest
+  // block of the class that needs space.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
   if (evict_one({limits.stamp, nullptr, own}, limits)) return true;
-  // If the victim is only waiting for the SSD's write backlog, do not evict a newer block instead.
+  // If the oldest block cannot be demoted yet because the SSD has a write backlog, give up for now
+  // rather than evict a newer block.
   if (!limits.unwritten && tier_index_.behind()) return false;
   // This size class had a victim, but the SSD tier refused it.
   if (limits.only_demotes && own_oldest != kNoStamp) return false;
@@ -97,9 +101,9 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   return false;
 }
 
-// Frees a frame by compacting another size class that has a frame's worth of holes beyond its
-// reserve. Returns kStuck if the holes add up to several frames but blocks in use prevent the
-// compaction; evicting more would then not help.
+// Frees a memory frame by compacting another size class that has at least a frame's worth of
+// surplus free slots. Returns kStuck if there are plenty of free slots but blocks in use prevent
+// the compaction, in which case evicting more would not help.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -117,8 +121,8 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
 }
 
-// Evicts a block of an over-quota tenant. Victims may be of any size class, so compaction is tried
-// first to turn the holes they leave into a free frame.
+// Evicts a block of an over-quota tenant. Earlier evictions may have freed slots of the wrong size,
+// so the function first tries to compact those slots into a free frame.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                                bool spares_retained) {
   if (!victims_.has_quotas()) return false;
@@ -129,8 +133,8 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   });
 }
 
-// Evicts the adaptive plan's next victim. Victims may be of any size class, so compaction is tried
-// first to turn the holes they leave into a free frame.
+// Evicts the block that the eviction plan chooses. Earlier evictions may have freed slots of the
+// wrong size, so the function first tries to compact those slots into a free frame.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!victims_.plan_decides()) return false;
   const Compacted compacted = compact_for(shape);
@@ -149,9 +153,9 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Empties the least recently used frame of another size class, judged by each frame's newest block.
-// The frame with the oldest block would be a bad choice, because that block's neighbours were
-// replaced most recently.
+// Empties the least recently used frame of another size class. A frame's age is that of its newest
+// block. Ranking frames by their oldest block would work badly, because the slots next to the
+// oldest block have usually just been refilled.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   // Several frames are tried, since a candidate may be in use or have just been accessed.
   constexpr size_t kTries = 16;
@@ -160,7 +164,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // The time limit spares a newer block that starts in another frame and extends into this one.
+    // A newer block may start in another frame and extend into this one. Limiting eviction to
+    // access times up to `oldest` keeps such a block from being evicted.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
@@ -185,8 +190,8 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   return !occupants.empty();
 }
 
-// Demotes a block if possible, and drops it from DRAM. A block that the active plan marks
-// evict-first is not written to a full SSD.
+// Drops a block from DRAM, after copying it to the SSD if possible. The copy is skipped if the SSD
+// is full and the eviction plan has marked the block evict-first.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   const Tier* const tier = tier_index_.tier();
   const bool is_given_up =
@@ -247,9 +252,9 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
 
-// Refills a reserve with several victims at once, if no quota or plan affects the order. Returns
-// whether any block was evicted. The large size class is excluded: its blocks vary in size, so
-// their count does not determine the space freed.
+// Evicts several blocks at once to refill the reserve of free slots, and returns whether any was
+// evicted. Does nothing if quotas or an eviction plan affect the order. Also does nothing for large
+// blocks, whose sizes vary, so that the number to evict is not known in advance.
 bool Evictor::evict_batch(const Shape& shape) {
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
@@ -262,9 +267,9 @@ bool Evictor::evict_batch(const Shape& shape) {
   return gone > 0;
 }
 
-// A size class first takes a frame from another class, if that whole frame is older than its own
-// oldest block. Otherwise refilling the reserve could evict the suffix of a prompt that was just
-// put.
+// Before a size class evicts its own blocks, it tries to take a frame of older blocks from another
+// size class. Otherwise a class with only recent blocks would evict the end of a prompt that was
+// just put.
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
@@ -272,8 +277,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD tier, evicting a retained block loses it, so wait for evict-first hints
-      // while enough of the reserve is left.
+      // Without an SSD tier, an evicted block is lost. While enough slots are still free, wait for
+      // the eviction plan to name more victims rather than evict a block that the plan retains.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -296,8 +301,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// Free space excludes the reserves. A node that is already evicting reports none, since it has only
-// fragments left.
+// The slots that the evictor keeps in reserve do not count as free space. A node that is already
+// evicting reports zero, since its remaining space is only fragments.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

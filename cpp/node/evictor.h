@@ -22,9 +22,9 @@ class Evictor {
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
           Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
-  // Allocates a slot, evicting within `limits` if necessary. The overload with a tenant enforces
-  // its quota. That overload may also demote blocks newer than `limits.stamp`, so that a prompt can
-  // be larger than DRAM.
+  // Allocates a slot, evicting within `limits` if necessary. The overload that takes a tenant also
+  // enforces the tenant's quota. As a last resort, that overload moves even recently used blocks to
+  // the SSD, so that a prompt larger than DRAM can be stored.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
@@ -33,7 +33,8 @@ class Evictor {
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  // Returns the bytes of evict-first blocks, minus what is needed to refill the free-slot reserves.
+  // Returns the total size of the blocks marked evict-first, minus the bytes that the evictor must
+  // still free to refill its reserve of free slots.
   uint64_t spare_bytes() const;
   // Nothing is evicted while the pool's memory is still being populated, since more space is
   // coming.
@@ -62,7 +63,7 @@ class Evictor {
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;
-  // Returns how many free slots are missing from this block size's reserve.
+  // Returns how many more slots of this size must be freed to reach the evictor's target.
   uint64_t reserve_lacks(const Shape& shape) const;
   uint64_t unreserved_bytes() const;
 

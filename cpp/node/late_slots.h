@@ -23,8 +23,9 @@ class LateSlots {
   };
 
  public:
-  // A promotion and its disk requests share one Hold. After free_at_end(), the slot is freed when
-  // the last of them drops its reference.
+  // A Hold keeps a slot allocated while the disk may write into it. The thread that promotes the
+  // block and its disk requests all share the Hold. After free_at_end(), dropping the last
+  // reference frees the slot.
   class Hold {
    public:
     explicit Hold(const LateSlots& slots) : shared_(slots.shared_) {}

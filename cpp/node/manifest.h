@@ -1,6 +1,6 @@
-// The manifest is the file in which a stopping node describes its DRAM pool, for a warm restart
-// (docs/restarts.md). This header also has the file locks through which the next process learns
-// that an old client has unmapped the pool.
+// The manifest is a file in which a stopping node describes its DRAM pool, so that the next process
+// can take the pool over (docs/restarts.md). This header also declares the file locks that show
+// whether a client of the old process still maps the pool.
 // Threads: each object is used by one thread at a time.
 #pragma once
 
@@ -31,7 +31,8 @@ struct ManifestNamespace {
   }
 };
 
-// Describes a slot that old clients may still read or write. `locks` identifies their file locks.
+// Describes a slot that clients of the previous node process may still read or write. Each such
+// client holds a file lock, which is listed in `locks`.
 struct ManifestHold {
   Pool::Place place;
   std::vector<uint64_t> locks;

@@ -22,8 +22,8 @@ constexpr std::chrono::milliseconds kScrubPause{250};
 [[maybe_unused]] constexpr uint32_t kScrubBlocks = 1000;
 
 constexpr int kAudits = 10;
-// A waiting put polls at this interval for events that send no signal, such as the end of a read
-// under an expired lease.
+// A put that waits for space also polls at this interval, because some events send no wakeup. One
+// example is a reader that finishes after its lease has expired.
 constexpr Nanos kLookAgain = 10 * kMillisecond;
 
 // Returns a random id for a grant, lease or ticket. Each thread has a generator seeded by the
@@ -112,13 +112,14 @@ Node::Node(std::unique_ptr<Segment> segment, std::unique_ptr<Tier> tier, const N
 
 Node::~Node() {
   stop();
-  // The tier is destroyed first: its thread uses the index, and a pending write reads the
-  // namespaces' digests.
+  // The SSD tier must be destroyed before the other members, because its thread uses the block
+  // index and its pending writes refer to the namespaces.
   tier_.reset();
 }
 
 void Node::stop() {
-  // Clients should free the pool's pages only after a crash, not after a clean stop.
+  // When a node crashes, the clients that map its pool free the pool's memory. This call keeps them
+  // from doing so after a clean stop.
   keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
@@ -162,8 +163,9 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// If the journal is slow, a mark stored by the masters substitutes for it (stale_mark.h). A dead
-// disk needs no mark, because the masters detect on its return that it has been away.
+// Removed blocks must not reappear from the SSD after a restart. If the SSD's journal is too slow
+// to record that, the masters mark the node's disks as stale instead (stale_mark.h). A failed disk
+// needs no such mark, because the masters recognise it as outdated when it comes back.
 bool Node::make_removals_last(Nanos timeout) {
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
@@ -176,8 +178,9 @@ bool Node::make_removals_last(Nanos timeout) {
   return stale_mark_.is_stored();
 }
 
-// Every put reply and report includes the load, so the result is cached for a millisecond. The free
-// space is updated on every call, or a client's next put could overfill this node.
+// The load is sent with every reply to a put and every report to a master, so it is cached for a
+// millisecond. The free space is still updated on every call, since an outdated value could make
+// clients overfill this node.
 NodeLoad Node::load(Nanos now) {
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
@@ -289,7 +292,8 @@ void Node::populate(uint32_t kept_frames, Copier& helpers) {
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
-    // The memory checks start at frame 1, because the segment has already populated frame 0.
+    // Available host memory is checked every kStep frames. The first check is at frame 1, because
+    // frame 0 was populated when the pool was created.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
     // With several threads, all frames up to the next memory check are populated in parallel.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
@@ -355,7 +359,8 @@ void Node::evict_in_background() {
       blocks_.evictor.refill_reserves();
       room_freed();
     } catch (const std::bad_alloc&) {
-      // Waiting puts wake up and evict for themselves, so their callers see any allocation failure.
+      // Background eviction ran out of heap memory. Wake the waiting puts, which then evict on
+      // their own threads and can report such a failure to their callers.
       room_freed();
     }
     lock.lock();
@@ -405,7 +410,8 @@ void Node::scrub_in_background() {
   }
 }
 
-// Revokes expired leases, and returns which unfinished puts and leases may still free space.
+// Revokes expired leases. Returns what could still free space: the number of slots held by
+// unfinished puts, and the time at which the next lease expires.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -433,12 +439,13 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put stops waiting and will release its slots, so other puts may now wait for it.
+    // This put gives up and is about to release its slots. Stop counting those slots as blocked, so
+    // that other puts know that space is coming.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
-  // Polling is needed for three events that send no signal: a lease expires, a read under an
-  // expired lease ends, or a RoomChange ends without freeing space.
+  // Three events send no wakeup, so the put must poll for them: a lease expires, a reader finishes
+  // after its lease has expired, or another operation on the pool ends without freeing space.
   look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
   if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
   return false;

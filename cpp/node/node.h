@@ -1,7 +1,9 @@
 // Node is a storage node inside a process. It supplies the clock and the background threads, while
 // Pool, Blocks and Session make the decisions.
 //
-// Threads: any. The node has one thread each to populate memory, to evict, to scrub and clean up
+// Threads: any. The node runs six background threads, for: populating memory; eviction; scrubbing
+// and cleanup; freeing old clients' slots after a warm restart; prefetching; and computing the
+// hit-ratio curve. The Copier's threads help with copies.
 //   expired or cleared state, to free old clients' slots after a warm restart, to prefetch, and to
 //   compute the hit-ratio curve. The Copier's threads help with copies.
 // Ownership: the node owns its pool, tier and table. Stores and zero-copy views keep it alive.
@@ -34,14 +36,15 @@ class Node {
 
   // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // Works like BlockTable::clear(). If `space` is an upsert counter and skips a version, this node
-  // has missed upserts, and also drops the objects that they may have replaced
-  // (values/upsert_counter.h).
+  // Clears a namespace, like BlockTable::clear(). Some namespaces exist only so that their version
+  // can serve as an upsert counter (values/upsert_counter.h). If such a version skips a value, this
+  // node has missed upserts, so it also drops the objects that may be outdated.
   uint32_t clear(Namespace& space, uint32_t to);
-  // Returns null if the node has reached its limit of namespaces or of distinct part sizes.
+  // Returns null if the node cannot register another namespace, or another value of `part_bytes`
+  // (the number of bytes that one checksum covers).
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // Gives `session` its own leases on the blocks of a ticket, which any session of the same
-  // namespace may have issued. Returns null if the ticket is unknown.
+  // Redeems a ticket, which is a token for blocks that a session of the same namespace has leased.
+  // Gives `session` its own leases on those blocks, or returns null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
   // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
@@ -51,8 +54,8 @@ class Node {
   // Returns the disks' error messages if all disks failed at startup.
   const std::vector<std::string>& dead_disks() const { return dead_disks_; }
   StaleMark& stale_mark() { return stale_mark_; }
-  // Waits until all removals so far would survive a restart. Returns false if that cannot be
-  // ensured in time. `timeout` is the client's timeout, or 0 for the default.
+  // Waits until no block removed so far can reappear from the SSD after a restart. Returns false if
+  // that takes too long. `timeout` is the client's timeout, or 0 for the default.
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
@@ -82,7 +85,7 @@ class Node {
   WarmRestart& warm_restart() { return warm_restart_; }
   Nanos keeps_pool_for() const { return keep_pool_ns_; }
   // Restores the previous process's blocks in a warm restart. A standalone node serves them at
-  // once; in a cluster, member/restoration.h decides when.
+  // once. In a cluster, the code in member/restoration.h decides when they may be served.
   void restore_kept();
   void serve_kept_blocks();
   bool is_restoring() const { return warm_restart_.pending() || (tier_ && tier_->held_back()); }
@@ -90,11 +93,11 @@ class Node {
   // failure.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
-  // Prepares for a warm restart: from now on, a client that maps the pool keeps its slots even
-  // after its session ends.
+  // Prepares for a warm restart. From now on, ending a session does not free its slots if the
+  // client maps the pool, because that client may still access them.
   void begin_keeping_pool();
   Nanos away_for() const { return limits_.keeping_pool.load() ? keep_pool_ns_ : 0; }
-  // Stops the node's threads and returns the manifest for a warm restart.
+  // Stops the node's threads, and returns the file that describes the pool for a warm restart.
   // REQUIRES: no server or store uses the node.
   Descriptor write_manifest(std::string* error);
 
@@ -103,8 +106,8 @@ class Node {
   // Wakes the evictor if free slots are running low. Call this after putting blocks of this length.
   void room_used(uint64_t length);
   void step();  // Runs the pending background eviction, for simulated nodes that have no threads.
-  // Waits until eviction, the cleanup after clears and memory population have caught up. Returns
-  // false on timeout.
+  // Waits until the background threads have finished evicting, freeing the blocks of cleared
+  // namespaces, and populating memory. Returns false on timeout.
   bool settle(Nanos deadline);
   bool populating() const { return blocks_.evictor.growing(); }
   // Returns why a fixed-size pool could not get all its memory, or an empty string.
@@ -122,7 +125,7 @@ class Node {
        std::unique_ptr<Manifest> kept);
   struct Outlook {
     uint64_t granted = 0;  // Counts the slots reserved by unfinished puts.
-    Nanos lapse = kNever;  // The first read lease expires, and can be revoked, at this time.
+    Nanos lapse = kNever;  // Holds the earliest expiry time of any read lease.
   };
   Outlook look_for_room(Nanos now);
   // Returns a counter that increases whenever space may have been freed.
@@ -176,7 +179,8 @@ class Node {
   mutable std::mutex mutex_;
   // mutex_ guards the members from here to granted_to_waiting_.
   std::vector<std::weak_ptr<Session>> sessions_;
-  // Keeps sessions alive after their clients disconnect, so that the manifest can list their slots.
+  // Before a warm restart, keeps the sessions of disconnected clients alive, so that the next
+  // process can be told which slots those clients may still access.
   std::vector<std::shared_ptr<Session>> kept_sessions_;
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
@@ -202,8 +206,8 @@ class Node {
   std::thread warm_restart_thread_;
 };
 
-// RoomChange is a scope guard around any operation that allocates or frees pool space. While one
-// exists, no waiting put concludes that the pool will stay full.
+// RoomChange is a scope guard around any operation that allocates or frees pool space. While any
+// such guard exists, puts that need space keep waiting instead of failing.
 // REQUIRES: an operation that frees space calls room_freed() before its guard is destroyed.
 class RoomChange {
  public:
@@ -228,12 +232,12 @@ class RoomWait {
   RoomWait& operator=(const RoomWait&) = delete;
 
   void attempt() { frees_ = node_.frees(); }
-  // Returns true if waiting cannot help, because no unfinished put, expiring lease or memory
-  // population could free space. If puts wait only for each other, the last one to ask gets true,
-  // which breaks the deadlock. `own` is the number of slots that the caller has reserved.
+  // Returns true if the put should stop waiting, because nothing in progress can free space. If
+  // several puts are waiting only for each other's slots, the last one to call gets true, which
+  // breaks the deadlock. The `own` argument is the number of slots that this put already holds.
   bool useless(uint64_t own);
-  // Returns true once the put has waited long enough for the SSD's write backlog. Victims are then
-  // dropped without demotion.
+  // Returns true once the put has waited too long for the SSD to catch up on writes. From then on,
+  // the put evicts blocks without copying them to the SSD.
   bool overdue(Nanos deadline) const;
   // Sleeps until space may have been freed since attempt(), or until the deadline.
   void sleep(Nanos deadline);

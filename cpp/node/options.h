@@ -19,13 +19,14 @@ struct NodeOptions {
   double view_fraction = 0.25;  // Zero-copy views may hold this fraction of the pool.
   double pin_fraction = 1;      // Each tenant may pin this fraction of the pool.
   Nanos lease_ns = 30'000 * kMillisecond;
-  // Slots that a put has not committed after this time count as stuck. Zero means the default.
+  // A put that has not committed within this time counts as stuck. Zero selects the default.
   Nanos grant_ns = 60'000 * kMillisecond;
   Nanos timeout_ns = 0;  // In-process calls use this timeout unless they specify their own.
   unsigned copy_threads = 0;
   bool log_evictions = false;
   PolicyKind policy = PolicyKind::kLru;
-  // In a cluster, access times follow the clock, so that block ages are comparable between nodes.
+  // True for a cluster node. Access times are then real times rather than call counts, so that
+  // block ages can be compared between nodes.
   bool in_cluster = false;
   std::vector<std::string> ssd;       // Lists one folder for each SSD.
   uint64_t ssd_bytes = 0;             // This capacity applies to each SSD separately.

@@ -8,11 +8,12 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kStepPause = 100 * kMillisecond;
-// The plan is updated whenever another 1/256 of the pool has been put, if not sooner.
+// The eviction plan is updated at least once each time puts have written 1/256 of the pool's size.
 constexpr uint64_t kStepShare = 256;
 constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
-// A standalone node has no masters, so the planner reads the change log as master 0.
+// The change log has one queue per master. A standalone node has no masters, so the planner uses
+// queue 0.
 constexpr size_t kLog = 0;
 
 }  // namespace
@@ -39,8 +40,8 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // After a clear, every block in the plan becomes a victim. This limit spreads that work over
-    // many steps.
+    // After the cache is cleared, the eviction plan has to discard all the blocks that it tracks.
+    // This limit spreads that work over many calls.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {

@@ -1,5 +1,5 @@
-// OwnPlanner runs the adaptive policy's eviction plan (policy/plan.h) on a node without a master,
-// using the node's own prefix matches. Under other policies it does nothing.
+// OwnPlanner runs the adaptive policy's eviction plan (policy/plan.h) on a node without a master.
+// Its input is the prompts that clients look up on this node. Under other policies it does nothing.
 // Threads: any. A match only queues its keys, and the next put updates the plan before it needs
 //   space. Without puts, a match updates it occasionally. mutex_ is taken before all other locks.
 #pragma once

@@ -8,7 +8,8 @@ constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;
 constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
 // The timeout is short, because a get of the same blocks has to wait for the prefetch.
 constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
-// Requests are not prefetched while more keys than this are queued; their gets promote on demand.
+// While more keys than this are queued, new prefetch requests are ignored. Their blocks are read
+// from the SSD when a client gets them.
 constexpr size_t kPrefetchKeysMax = size_t{1} << 20;
 constexpr Nanos kPrefetchTtl = 60'000 * kMillisecond;
 constexpr std::chrono::milliseconds kLookAtReads{50};
@@ -85,8 +86,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Touches the whole prompt after its last batch. Otherwise the suffix, promoted last, would be more
-// recent than the prefix, and an abandoned request would lose its prefix first.
+// Marks the whole prompt as accessed once all of it is prefetched. Otherwise its first blocks,
+// which were prefetched first, would also be evicted first, making the rest useless.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -115,8 +116,9 @@ void Prefetcher::keep_unread(Batch* batch) const {
   });
 }
 
-// Returns whether `bytes` more fit within the limit on unread blocks. The oldest batches are
-// rechecked first, because requests are served roughly in order.
+// Returns whether another `bytes` can be prefetched without exceeding the limit on prefetched but
+// unread data. To find blocks that have been read since, it checks the oldest batches first,
+// because requests are served roughly in order.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
     return batch.keys.empty() || batch.expires < now;

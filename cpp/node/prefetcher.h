@@ -1,9 +1,9 @@
 // Prefetcher promotes blocks from SSD while their requests wait in an engine's queue, so that the
 // later loads find them in DRAM.
 //
-// A long queue must not flush DRAM, so prefetched blocks that are still unread may fill at most a
-// quarter of the pool. Further blocks wait in order until earlier ones are read. After a minute a
-// request counts as abandoned, and its blocks neither wait nor count against the limit.
+// A long request queue must not flush DRAM, so prefetched blocks that are still unread may fill at
+// most a quarter of the pool. Further prefetches wait until earlier blocks are read. After a
+// minute, a request is considered abandoned and is forgotten.
 // Threads: any. The prefetch thread starts on first use.
 #pragma once
 

@@ -11,9 +11,9 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies a block into its slot, and returns whether its checksum matches. Empty `bytes` means that
-// the block was read directly into the slot. One CRC pass over the whole block takes a sixth less
-// CPU time than one pass per 4 KiB part.
+// Copies a block into its slot, and returns whether its checksum matches. If `bytes` is empty, the
+// disk has already written the block into the slot. The CRC is computed over the whole block, which
+// takes a sixth less CPU time than checking each 4 KiB part separately.
 bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
@@ -40,7 +40,8 @@ struct Promoter::Promotion {
   TierBlock block;
   Stamp stamp = 0;
   Pool::Taken slot{};  // The slot is reserved from the start of the read until the commit.
-  // The hold is set if the disk may read directly into the slot.
+  // Keeps the slot allocated while the disk transfers data directly into it. The pointer is null if
+  // the read uses a staging buffer.
   std::shared_ptr<LateSlots::Hold> hold{};
   bool claimed = false;
 };
@@ -63,7 +64,8 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
   if (limits.passed() || !limits.waits || !table.any_demoted(keys, space, run)) return leases;
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
-  std::vector<size_t> elsewhere;  // Lists the items that other calls are promoting.
+  // Holds the indexes of the keys that other threads are already promoting.
+  std::vector<size_t> elsewhere;
   uint64_t bytes = 0;
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks_.stripes.name(keys[i], space);
@@ -133,8 +135,9 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
     wanted.push_back(one.block);
     claimed.push_back(&one);
   }
-  // While timed-out reads still hold slots, new reads go through staging buffers. Otherwise a hung
-  // disk could tie up the whole pool.
+  // A direct disk read that times out keeps its pool slot until the disk responds. While any such
+  // read is pending, new reads use staging buffers, so that a hung disk cannot tie up the whole
+  // pool.
   const bool direct = late_slots_.count() == 0;
   const auto prepare = [&, began = monotonic_now()](size_t i) -> std::optional<TierReader::Target> {
     Promotion& one = *claimed[i];
@@ -174,9 +177,9 @@ bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const u
   return committed;
 }
 
-// Allocates a slot for a promotion, waiting only for memory population or the SSD's write backlog.
-// If there is still no space, it releases the request's later blocks for eviction, since they are
-// useless without this one.
+// Allocates a DRAM slot for a block on SSD. Waits only if the pool is still growing or the SSD has
+// a write backlog. As a last resort, lets the prompt's later blocks be evicted, since they are
+// useless without this block.
 bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& limits,
                          Leases* leases) {
   while (true) {

@@ -35,11 +35,12 @@ class Promoter {
     std::vector<EntryRef> entries;
     std::vector<EntryRef> promoted;
   };
-  // An OnRead callback gets each promoted block as soon as it is leased, while the SSD reads the
-  // next.
+  // An OnRead callback is called for each block as soon as the block is in DRAM and leased. The SSD
+  // keeps reading the remaining blocks meanwhile.
   using OnRead = std::function<void(size_t item, const Found&)>;
-  // Promotes as many of the blocks as fit in DRAM before the deadline. With `run`, it stops at the
-  // first miss. If several blocks together exceed `limits.ssd_bytes_max`, none is promoted.
+  // Copies blocks from SSD to DRAM until space or time runs out. If the `run` flag is set, stops at
+  // the first key that the node does not hold. Copies nothing if more than one block is on SSD and
+  // their total size exceeds `limits.ssd_bytes_max`.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
 

@@ -6,14 +6,16 @@
 namespace kvstore {
 namespace {
 
-// A registered prefix is touched again at the latest after 1/64 of the pool has been put. That is
-// half a grace period (policy/grace.h), so the prefix of a new block stays protected too.
+// A prompt prefix that puts are extending has its access times refreshed whenever puts have written
+// 1/64 of the pool. A refresh protects blocks from eviction for twice that long (policy/grace.h),
+// so the protection has no gaps.
 constexpr uint64_t kStaleShare = 64;
-// A byte read ages a prefix only 1/8 as much as a byte put, because reads evict nothing.
+// Traffic on the node determines when a prefix's access times are refreshed. Bytes read count only
+// 1/8 as much as bytes put, because reads evict nothing.
 constexpr uint64_t kUsesPerPut = 8;
 
-// Returns the limit on the keys of all registered prefixes together. A key takes 34 bytes, or up to
-// twice that with spare vector capacity.
+// Returns how many keys the registry may hold in total. A key takes 34 bytes, or up to twice that
+// with unused vector capacity.
 size_t keys_max(uint64_t pool_bytes) {
   return std::clamp<size_t>(pool_bytes >> 14, 1 << 20, 1 << 23);
 }
@@ -34,8 +36,9 @@ void RegisteredPrefixes::note_touches(const Namespace& space, size_t blocks) {
   note_use(blocks * static_cast<uint64_t>(mean_bytes));
 }
 
-// Returns whether the prefix's blocks must be touched again. A short prefix always is, since that
-// is cheap. A tenant with a quota evicts its own blocks, so its usage replaces the pool size.
+// Returns whether the access times of the prefix's blocks need refreshing. Short prefixes are
+// always refreshed, since that is cheap. Longer ones are refreshed when traffic reaches a fraction
+// of the pool size, or a fraction of the tenant's usage if the tenant has a quota.
 bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace& space,
                                   Nanos now) const {
   const Tenant* const tenant = space.tenant.load();
@@ -44,8 +47,9 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
                             : pool_bytes_;
   const Nanos ttl =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
-  // The threshold has jitter. Otherwise a prompt's ranks would always be refreshed in the same
-  // order, and the first rank's blocks would always be evicted first.
+  // The refresh threshold is randomised. Otherwise the tensor-parallel ranks of a prompt would
+  // always refresh their access times in the same order, and the same rank's blocks would always be
+  // evicted first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;

@@ -1,14 +1,15 @@
-// RegisteredPrefixes remembers the long prefixes that puts are extending, so that a put need not
-// resend or touch every block of its prefix.
+// RegisteredPrefixes remembers the keys of long prompts that clients are still appending to. A put
+// can then refer to all earlier blocks by one id, instead of resending their keys and updating each
+// block's access time.
 //
 //   1. The first put calls begin(), add() for each key, and keep(), which stores the prefix under
 //      the chain_id() of its last key.
 //   2. A later put passes that id to resume(), adds its new keys, and calls keep() again.
 //   3. If the node no longer knows the id, the client registers the prefix again.
 //
-// New blocks inherit the prefix's last-access time, so a prefix is never older than its suffix. A
-// put touches the whole prefix only once that time is stale. In a cluster, each node knows only its
-// own part of a prefix.
+// Appended blocks get the same last-access time as their prefix, so that the prefix is not evicted
+// before them. Only an occasional put refreshes that time for all blocks. In a cluster, each node
+// knows only its own part of a prefix.
 // Threads: any. One call owns a prefix from resume() to keep(). The class reads no clock.
 // REQUIRES: callers hold no stripe lock.
 #pragma once
@@ -24,12 +25,13 @@ struct RegisteredPrefix {
   std::vector<uint16_t> depths;
   uint64_t batch = 0;  // The whole prefix was last touched at this BatchClock time.
   Nanos stamped_at = 0;
-  // Holds the value of the node's traffic counter when the prefix was last touched.
+  // Holds the value of used_bytes() when the prefix's access times were last refreshed.
   uint64_t used_bytes = 0;
-  // Counts the blocks that the node held when they were last touched or added.
+  // Counts how many of the prefix's blocks were on this node when last checked.
   size_t num_held = 0;
   bool hands_over = false;
-  bool has_lost = false;  // True if some keys are missing here, or some blocks have left this node.
+  // True if `keys` is incomplete, or if the node has lost some of the prefix's blocks.
+  bool has_lost = false;
 };
 
 class RegisteredPrefixes {
@@ -43,19 +45,19 @@ class RegisteredPrefixes {
         pool_bytes_(pool_bytes) {}
 
   RegisteredPrefix begin(bool hands_over, Nanos now);
-  // Takes a prefix out of the registry until keep(), and touches its blocks if their access time is
-  // stale. Returns nullopt if the id is unknown.
+  // Removes a prefix from the registry and returns it; the caller puts it back with keep().
+  // Refreshes the blocks' access times if that is due. Returns nullopt if the id is unknown.
   std::optional<RegisteredPrefix> resume(const Namespace& space, uint64_t id, bool hands_over,
                                          Nanos now);
-  // Appends a block and touches it with the prefix's access time. Returns whether the node holds
-  // it.
+  // Appends a block to the prefix, and gives the block the prefix's access time. Returns whether
+  // the node holds the block.
   bool add(RegisteredPrefix& chain, const BlockName& name, size_t depth, bool used);
-  // Appends a key to the prefix without touching its block.
+  // Appends a key to the prefix without updating the block's access time.
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Counts accesses to other blocks, which push the registered prefixes closer to eviction and so
-  // make their next refresh due sooner.
+  // Records accesses to other blocks. Each such access moves the registered prefixes closer to LRU
+  // eviction, so their access times must be refreshed sooner.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 

@@ -112,7 +112,8 @@ bool Replicas::refuses(const BlockKey& key, Nanos now) const {
 }
 
 std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nanos now) {
-  // With an SSD tier, a replica may displace newer blocks too, since they are only demoted.
+  // An incoming replica normally evicts only blocks older than itself. With an SSD tier it may also
+  // evict newer blocks, since they move to the SSD and are not lost.
   const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
   auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
   if (taken) num_reserved_.fetch_add(1);
@@ -134,7 +135,8 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // The source measured the put's age after `asked_at`, so `put_at` is a lower bound on its time.
+  // The sending node reports how long ago the block was put. It measured that age after `asked_at`,
+  // so subtracting the age from `asked_at` gives the earliest possible time of the put.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

@@ -28,24 +28,24 @@ class Replicas {
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
   // Returns the blocks that other nodes could copy, the most recently used first.
   std::vector<wire::Offer> offers(Scope scope, Nanos now) const;
-  // Appends the blocks with this key, from any namespace, to `lent`. Their access times do not
-  // change. The caller must call end_loan() for each.
+  // Finds the blocks with this key in all namespaces, for sending to another node, and appends them
+  // to `*lent`. Their access times do not change. The caller must call end_loan() for each block.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
 
   // ---- orders from the master, whose keys carry no namespace
-  // Marks blocks as accessed because their replicas on other nodes were.
+  // Updates the access times of blocks whose replicas were accessed on other nodes.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes the blocks that a drain has copied to other nodes. Blocks with a persistent pin stay,
-  // since the copy may have lost the pin.
+  // Removes the blocks that were copied to other nodes while this node was draining. A block with a
+  // persistent pin is kept, because its new replica may not be pinned.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   // Returns whether any namespace has a block with this key in DRAM.
   bool holds_in_memory(const BlockKey& key) const;
-  // Returns true if copies of this key are refused for now, because its stripe has had too many
-  // recent removals to track individually.
+  // Returns true if incoming replicas of this key are refused for now. That happens when so many
+  // blocks were removed recently that the node cannot tell whether this key was among them.
   bool refuses(const BlockKey& key, Nanos now) const;
   // Allocates a slot for an incoming replica. The replica keeps its original age, so it may
   // displace only older blocks.

@@ -9,7 +9,7 @@ namespace {
 constexpr uint64_t kPullBytesMax = uint64_t{8} << 20;
 // Copies are split into many small transfers, so that client requests never wait long behind one.
 constexpr uint64_t kPullsPerSecond = 50;
-// Up to this much of a copy's own duration is deducted from the rate limiter's pause.
+// The time spent copying counts towards the rate limiter's next pause, up to this maximum.
 constexpr Nanos kRateCredit = 20 * kMillisecond;
 
 }  // namespace

@@ -1,5 +1,5 @@
-// ReplicationState holds what a node's server, reporter and puller share about copies between
-// nodes: the rate limit, the hot blocks and the state of a drain.
+// ReplicationState holds the state that a node's threads share for copying blocks between nodes:
+// the rate limit, the list of frequently read blocks, and the progress of draining the node.
 //
 // Threads: any. The class reads no clock; callers pass `now`.
 #pragma once
@@ -17,8 +17,8 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // A block is hot for one remote host after kHotReads reads by that host within a time window. It
-  // is hot cluster-wide after kBusyReads reads by all remote hosts together.
+  // A block counts as hot for a remote host once that host reads it kHotReads times within a time
+  // window. It counts as hot for the whole cluster once all remote reads add up to kBusyReads.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.
@@ -50,14 +50,16 @@ class ReplicationState {
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  // Starts a drain. If one is already running, the wider of the two scopes applies.
+  // Starts draining the node. If a drain is already running, keeps whichever scope covers more
+  // blocks.
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // Records blocks that the master reports as moved to other nodes. Each new replica scan of the
-  // drain replaces the list.
+  // Records the blocks that, according to the master, have been copied off this draining node. A
+  // new `scan` number means that the master has started over, so the earlier list is discarded.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
-  // Takes the list of moved blocks, which is empty unless an operator started the drain.
+  // Returns and clears the list of blocks that a drain has copied to other nodes. The list is kept
+  // only for drains that an operator started.
   std::vector<BlockKey> take_moved();
 
   // ---- a dry run of a drain

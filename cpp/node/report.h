@@ -4,7 +4,8 @@
 //   2. Each master's reporter calls begin(), sends the changes, and calls end() on the reply.
 //   3. done(7) becomes true, and the put returns.
 //
-// Threads: any. A method that takes a `master` index is called only by that master's reporter.
+// Threads: any. Each master has its own reporter thread, and only that thread may pass the master's
+// index to a method.
 #pragma once
 
 #include <array>
@@ -29,30 +30,33 @@ class ReportRounds {
   }
   size_t num_answering() const;
 
-  // Requests an immediate report of all changes so far, and returns the number of its round.
+  // Asks for all block changes so far to be reported to the masters at once. Returns the report's
+  // sequence number, which can be passed to done().
   uint64_t next();
-  // Waits until the masters have this node's tenant usage and have replied with the cluster's
-  // totals, or until the deadline `until`.
+  // Sends this node's per-tenant usage to the masters, and waits for them to reply with the
+  // cluster-wide totals. Gives up at the deadline.
   void exchange_uses(Nanos until);
   // Returns how many times exchange_uses() has been called.
   uint64_t uses_wanted() const { return uses_wanted_.load(); }
-  // Returns whether every responsive master, and at least one, has acknowledged the round.
+  // Returns true once the report numbered `round` has been acknowledged by at least one master, and
+  // by every master that is responsive.
   bool done(uint64_t round) const;
-  // Marks the masters that have not acknowledged the round as unresponsive, so that puts stop
-  // waiting for them until they reply. Returns whether any responsive master is left.
+  // Marks each master that has not acknowledged report number `round` as unresponsive. Puts do not
+  // wait for such a master until it replies again. Returns whether any responsive master is left.
   bool give_up(uint64_t round);
 
-  // Returns how long a put waits for its report to be acknowledged. That can take two round trips,
-  // since another report may already be in flight.
+  // Returns how long a put waits for the masters to acknowledge its new blocks. That can take two
+  // round trips, since an earlier report to the masters may still be in flight.
   Nanos put_wait() const;
 
   uint64_t begin(size_t master);
   void note_round_trip(size_t master, Nanos took);
-  // Records a master's acknowledgement. Returns true if a caller may be waiting for this round.
+  // Records that a master has acknowledged report number `round`. Returns true if another thread
+  // may be waiting for that acknowledgement.
   bool end(size_t master, uint64_t round);
   void lose(size_t master);
-  // Blocks a reporter until a new round can be sent to its master, wake() is called, or `until`
-  // passes.
+  // Blocks a reporter thread until there is a new report to send to its master, wake() is called,
+  // or the deadline passes.
   void wait(size_t master, Nanos until);
   void wake();
 

@@ -48,8 +48,8 @@ std::optional<uint64_t> Scrubber::scrub_next() {
   block.parts = parts;
   bool good = false;
   stripe.without_lock([&] { good = intact(block); });
-  // If the slot was reused during the unlocked check, its generation differs and the result is
-  // ignored.
+  // The checksum was verified without the lock, so the slot may hold another block by now. In that
+  // case the slot's generation has changed, and the result is ignored.
   if (entry.live() && entry.slot == block.slot &&
       stripe->header(id).generation.load() == block.generation) {
     table_.counters().scrubbed.fetch_add(1, std::memory_order_relaxed);

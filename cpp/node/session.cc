@@ -20,10 +20,10 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // A put touches its whole prefix, including the blocks that it skips, so that a parent is never
-  // older than its child. Touching from the first block onwards keeps that true at every moment.
-  // For a registered long prefix only the last block is touched, and new blocks inherit its access
-  // time.
+  // A put also refreshes the access times of the prompt's earlier blocks, from first to last, so
+  // that no block is ever evicted before the blocks that follow it. That is too slow for long
+  // prompts, so there the new blocks take over the earlier blocks' access time instead
+  // (registered_prefixes.h).
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -74,7 +74,7 @@ bool Session::begin_attempt(const Id& attempt) {
          !grants_.contains(attempt.high) && reserving_.insert(attempt.high).second;
 }
 
-// Adds an item for each block to be put, with the last-access time `used_at` and no slot yet.
+// Adds an element to `batch->items` for each block of the put. Slots are reserved later.
 void Session::describe_items(const PutRequest& request, uint64_t used_at, GrantBatch* batch) const {
   const size_t count = request.keys.size() - request.skip;
   batch->items.resize(count);
@@ -112,7 +112,8 @@ bool Session::touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number) 
   return held;
 }
 
-// Returns the put's registered prefix. An unknown prefix is rebuilt from the keys in the request.
+// Returns the node's record of the prompt prefix that this put extends. If there is no such record,
+// builds one from the keys in the request.
 RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   const uint64_t id = request.after.value_or(request.prefix_id());
   if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
@@ -129,8 +130,9 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// If the message extends an unknown prefix, a new one is started from its keys. Replies keep
-// reporting it as unknown until the client registers it from the beginning.
+// If the client extends a prefix that this node does not know, the node records only the keys in
+// the message. It keeps replying "unknown" until the client resends the prefix from its first
+// block.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -193,8 +195,8 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   if (stuck_bytes(now) > limits_.stuck_bytes_max) return false;
   const std::lock_guard lock(mutex_);  // Other threads can now reach the batch via grants_.
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;
-  // The retry takes a new access time. Otherwise every block accessed since the first try would be
-  // too recent for this put to evict.
+  // A put may evict only blocks older than its own timestamp, so the retry takes a new timestamp.
+  // Otherwise it could not evict any block accessed since the first try.
   const uint64_t number = batch.put_at = blocks_.clock.next(now);
   if (!batch.skipped.empty())
     batch.parent_held = touch_prefix(batch.skipped, batch.skipped_depth, number);
@@ -355,7 +357,8 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     }
     return true;
   });
-  // A prefix lookup is not counted here, because the preceding match already counted it.
+  // Lookups of a prompt's prefix are left out of the hit counters, because the client's earlier
+  // match call has already counted those blocks.
   if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
@@ -400,7 +403,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // A revoked view still needs the pool's pages, because its client may be alive and reading.
+  // num_needs keeps the pool's memory from being freed if the node dies. A zero-copy view that was
+  // revoked stays counted, because its client may still be reading.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -444,7 +448,8 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // Starting a read keeps the issuer's leases from ending while they are duplicated.
+  // Register as a reader of the issuing session's leases, so that they cannot be released while
+  // this session copies them.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;

@@ -1,11 +1,11 @@
 // A Session holds one client's state at a node: its *grants* (slots reserved for writing), its
 // *leases* (blocks held for reading) and its pins.
 //
-// Grants and leases are taken and released in batches, each with one id. A put's attempt id is
-// random, so a late commit or abort matches nothing and is refused. A lease covers one generation
-// of a block. A *copying* lease may be revoked after its deadline if no read is in progress, while
-// a zero-copy *view* lasts until it is released. An expired grant ends only by commit or abort;
-// until then its memory stays out of use and counts as stuck.
+// Write slots and read leases are taken and released in batches, each with a random id, so a late
+// commit or abort cannot affect another put. An ordinary lease may be revoked after its deadline if
+// no read is in progress, but a zero-copy view lasts until it is released. A lease does not cover a
+// block that is put again under the same key. Write slots are freed only by commit or abort; after
+// their deadline they count as stuck.
 //
 // Threads: any. The session's mutex is taken before any stripe's lock. The class reads no clock.
 // Ownership: end() releases everything except views, and end_all() releases the views too.
@@ -37,14 +37,14 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  // Points to the shared counter that stops clients from freeing the pool's pages if the node dies.
-  // Leased prefix hits and zero-copy views increment it.
+  // Points to a counter in shared memory of the prefix hits and zero-copy views that clients still
+  // hold. If the node dies, clients free the pool's memory only if this counter is zero.
   std::atomic<uint32_t>* num_needs = nullptr;
-  // True while the node stops for a warm restart. Clients that map the pool then keep their slots
-  // after their sessions end.
+  // True while the node shuts down for a warm restart. Ending a session then does not free its
+  // slots if the client maps the pool and so may still access them.
   std::atomic<bool> keeping_pool{false};
-  // After this time the node's membership may have expired, so it may have missed upserts
-  // (member/membership_lease.h).
+  // After this time the masters may have dropped this node from the cluster. Clients would then
+  // stop sending it upserts, so its objects may be outdated (member/membership_lease.h).
   std::atomic<Nanos> listed_until{kNever};
 };
 
@@ -67,14 +67,16 @@ class Session {
 
   // ---- put: reserve → write → commit | abort
   // Reserves slots for as many blocks as fit. A block that does not fit gets kOutOfSpace, as do all
-  // later blocks of a chain. Returns null if the attempt id is in use or was already aborted.
+  // later blocks of the same prompt. Returns null if the put's id is in use or was already aborted.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request, Nanos now);
-  // Registers or extends a long prefix. REQUIRES: `message` has one depth for each key.
+  // Records the keys of a long prompt, so that later puts can refer to them by one id.
+  // REQUIRES: `message.depths` has one element for each key.
   wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Retries the blocks that got kOutOfSpace, after touching the whole chain again. Returns whether
-  // any progress was made. `unwritten` allows dropping victims that the SSD has no time to write.
+  // Tries again to reserve slots for the blocks that got kOutOfSpace, after refreshing the prompt's
+  // access times. Returns whether any block succeeded. If the `unwritten` flag is set and the SSD
+  // has a write backlog, blocks are evicted without being copied to the SSD.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
   // Commits the reserved blocks before index `end`, and aborts the rest with the status
   // `otherwise`. An incompletely written block gets kCancelled. Returns each block's result, or
@@ -83,29 +85,34 @@ class Session {
   // space on another connection may be reading them.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
   bool abort(const Id& id);
-  // After begin_write() returns true, the slots stay reserved until end_write(), even if the put is
-  // aborted, because bytes are still arriving. A commit in between is refused.
+  // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
+  // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
+  // write.
   bool begin_write(GrantBatch& batch);
   bool end_write(GrantBatch& batch);  // Returns true if this freed an aborted put's slots.
-  // Closes a put to new writes and lookups, and returns it for the caller to commit or abort.
-  // `*written` is false if a write is still in progress; the put then ends with that write. For an
-  // unknown attempt id, returns null and refuses that put if it arrives later.
+  // Stops a put from accepting more writes, and returns the put so that the caller can commit or
+  // abort it. If a write is still in progress, sets `*written` to false, and the put is aborted
+  // when that write ends. If the id is unknown, returns null and refuses any later put with that
+  // id.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
-  // Leases the requested blocks that are in DRAM. `run` stops at the first miss. `begin_read` also
-  // starts a read, so that the lease cannot expire first. `defers` lists the blocks that are on
-  // SSD, which count as requested only when the client asks for them again.
+  // Leases the requested blocks that are in DRAM. If the `run` flag is set, stops at the first
+  // miss. The `begin_read` flag also starts a read, so that the leases cannot expire. With the
+  // `defers` flag, blocks on SSD are listed for the client to request again, and are not counted as
+  // misses.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      Nanos now, bool begin_read = false, bool defers = false);
   // Returns the leases with this id, or null if they were released or revoked.
   std::shared_ptr<LeaseBatch> leases(uint64_t id) const;
   // After begin_read() returns true, the leased blocks stay in place until end_read().
   bool begin_read(LeaseBatch& batch);
-  bool end_read(LeaseBatch& batch);  // Returns true if this completed a pending release.
+  // Returns true if the leases were released now, because release() was called during the read.
+  bool end_read(LeaseBatch& batch);
   Released release(LeaseBatch& batch);
   // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended
-  // or view_bytes_max would be exceeded. Speculative views (`guess`) may use only half that limit.
+  // or view_bytes_max would be exceeded. Set `guess` if the client may not need the views; the
+  // limit is then halved.
   bool make_view(LeaseBatch& batch, bool guess = false);
   // Returns a ticket with which another process can read these blocks. A new ticket gets the id
   // `name`, or a random id if `name` is zero.
@@ -117,7 +124,8 @@ class Session {
 
   // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  // Sets the id that owns the client's timed pins across all its sessions (wire::Apply::owner).
+  // Sets the client id under which pins with a deadline are recorded, so that any session of the
+  // same client can release them (wire::Apply::owner).
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
   // Releases one of this session's pins on the key. If the session has none and `or_kept` is set,
@@ -136,7 +144,7 @@ class Session {
   // Releases everything, including views, and refuses new requests. Call this when the client is
   // dead.
   void end_all();
-  // Calls end_all() and returns true, unless the session holds a grant, view or pin.
+  // If the session has no unfinished put, zero-copy view or pin, calls end_all() and returns true.
   bool end_all_if_idle();
 
   // True if the client is a prefill engine, whose blocks a decode engine is about to read
@@ -144,8 +152,9 @@ class Session {
   std::atomic<bool> hands_over{false};
   // If true, this session's blocks ignore the adaptive policy's hints and are evicted by LRU.
   std::atomic<bool> by_lru{false};
-  // `maps_pool` is true if the client maps the pool. With warm restarts enabled, `mapping_lock`
-  // identifies its file lock (manifest.h). Both are set before the session is used.
+  // `maps_pool` is true if the client has mapped the pool's memory. `mapping_lock` identifies the
+  // file lock by which a restarted node can tell that the mapping still exists (manifest.h). Both
+  // are set before the session is used.
   bool maps_pool = false;
   uint64_t mapping_lock = 0;
   // Returns every slot that the session has reserved or leased, with its length.
@@ -154,7 +163,8 @@ class Session {
   uint64_t num_granted() const;  // Returns the number of slots reserved by unfinished puts.
   Nanos first_lapse() const;     // Returns the earliest expiry time of any lease, or kNever.
   uint64_t num_leased() const;
-  // Returns the number of keys in unreleased lookups, including misses.
+  // Returns the total number of keys, hits and misses alike, in the lookups that the client has not
+  // released yet.
   uint64_t num_asked() const;
 
  private:
@@ -195,12 +205,14 @@ class Session {
   std::unordered_map<uint64_t, std::shared_ptr<GrantBatch>> grants_;
   // Holds the attempt ids of the puts that are currently inside reserve().
   std::unordered_set<uint64_t> reserving_;
-  std::deque<Id> given_up_;  // Holds the ids of puts that were aborted before they arrived.
+  // Holds the ids of puts whose abort request arrived before their reserve request.
+  std::deque<Id> given_up_;
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
   uint64_t num_asked_ = 0;  // Sums LeaseBatch::weight() over leases_.
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  // Holds the keys pinned with a deadline. A key stays after its pin expires, so that the matching
-  // unpin does not release a persistent pin instead.
+  // Holds the keys that this session pinned with a deadline. A key stays here after its pin
+  // expires. Otherwise the client's late unpin would find no pin of its own, and would release the
+  // block's persistent pin instead.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
   // True once the session has ended. A request that races with the end releases its slots at once.

@@ -8,9 +8,11 @@ constexpr Nanos kUpkeep = 1'000 * kMillisecond;
 // save() waits at least this long for its last writes, even past its deadline.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// Quota eviction spares blocks accessed within this time, since a get may still be reading them.
+// When a tenant exceeds its SSD quota, blocks accessed within this time are not evicted, since a
+// get may still be reading them.
 constexpr Nanos kLongGet = 5'000 * kMillisecond;
-// The journal key of a tenant label is this character followed by the namespace's digest.
+// The journal stores each namespace's tenant under a key made of this character and the namespace's
+// digest.
 constexpr char kLabelKey = 't';
 
 TierRef to_tier(DiskRef ref) {
@@ -242,8 +244,9 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
   disks_->want_work();
 }
 
-// Promotes and pins the blocks that were pinned before the restart. Each pin is then erased from
-// the journal, or another restart could bring it back after an unpin.
+// Loads the blocks that were pinned before the restart into DRAM, and pins them again. The pins are
+// then erased from the SSD's journal, so that a later restart cannot restore a pin that a client
+// has since released.
 void SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
@@ -273,10 +276,12 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  // This call waits for a concurrent restore_pins(), which would erase the pins saved below.
+  // restore_pins() erases pins from the journal, so it must finish before new pins are saved below.
+  // Calling it here also waits for a call that is running on another thread.
   restore_pins();
   disks_->end_plans();  // The code below needs the SSD to evict by age, not by hints.
-  // Pinned blocks count as accessed now, or the other saved blocks could displace them first.
+  // Pinned blocks get the current time as their access time, so that the SSD does not evict them to
+  // make room for the other blocks being saved.
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
   // Each tuple holds a block's last-access time, its entry, and the bytes that it needs on disk.
   std::vector<std::tuple<Stamp, EntryRef, uint64_t>> by_age;
@@ -286,7 +291,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
       const Stamp stamp = blocks.order.stamp_of(stripe, id);
       const Namespace& space = blocks.namespaces.at(entry.name_space());
-      // An existing SSD copy gets the block's access time, so that no older block displaces it.
+      // If the block is already on the SSD, update that copy's access time, so that the SSD does
+      // not evict it to make room for an older block.
       blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
                               stripe->replicas[id]);
       const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));

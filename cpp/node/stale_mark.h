@@ -1,5 +1,6 @@
-// StaleMark lets removals succeed while a node's SSD journal cannot record them. The masters store
-// a mark instead, which makes the node empty its disks if it restarts (wire::Missed::kDisks).
+// StaleMark lets clients remove blocks even while the node's SSD journal is too slow to record
+// that. The masters then mark the node's disks as stale. If the node restarts while marked, it
+// empties its disks, so that removed blocks cannot reappear (wire::Missed::kDisks).
 //
 //   1. A removal times out waiting for the journal, and calls want().
 //   2. The node's reports carry the mark until a master has stored it. Removals then stop waiting
@@ -20,7 +21,8 @@ namespace kvstore {
 
 class StaleMark {
  public:
-  // True if the masters store the membership durably, and so can store a mark for this node.
+  // True if the masters keep durable records of the nodes, which they need in order to mark this
+  // node's disks as stale.
   std::atomic<bool> is_possible{false};
 
   void want() {

@@ -75,13 +75,15 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
     drop(stripe, id, Reason::kCleared);  // The old entry was cleared, but not yet freed.
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  // After a warm restart, the SSD copy may come from a later put, so the checksums are compared.
+  // A block restored by a warm restart may have been put again and written to the SSD meanwhile.
+  // The SSD copy counts as the same block only if the checksums match.
   if (origin == Origin::kRestart && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
   }
   if (in_tier != block.from) return in_tier && !block.from ? Status::kExists : Status::kMiss;
-  // A copy on an offline disk may hold different bytes, so it is erased before the disk returns.
+  // An offline disk may hold an older block with this key. Erase that copy now, so that it does not
+  // reappear when the disk comes back online.
   if (!in_tier) tier_index_.erase(stripe, name);
   return Status::kOk;
 }
@@ -96,7 +98,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // A replica counts as reused, so that a full SSD tier admits it as the source node's would have.
+  // A full SSD tier may accept only blocks that have been reused. A replica from another node is
+  // marked as reused, so that moving between nodes does not cost a block its place on SSD.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -112,7 +115,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
-  // The SSD copy is redundant while the block is in DRAM. drop() restores its eviction class.
+  // While the block is in DRAM, its SSD copy is redundant and can be evicted first. drop() undoes
+  // this when the block leaves DRAM.
   if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
@@ -175,8 +179,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // A cluster client sends a touch instead of a put for blocks that are already stored, so a touch
-  // protects a block from eviction just as a put does.
+  // If a block is already stored, a cluster client only touches it instead of putting it again. A
+  // touch must therefore give the same brief protection from eviction as a put.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -327,7 +331,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// An unpin's tombstone uses the inverted fingerprint, to distinguish it from a removal's.
+// Unpins and block removals share one table of tombstones. To keep them apart, an unpin is recorded
+// under the bitwise complement of the block's fingerprint.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -383,7 +388,8 @@ size_t BlockTable::remove_all(const Namespace& space) {
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();
-  // The new version already hides old entries and rejects old commits. The sweep only frees memory.
+  // Raising the namespace's version has already made its blocks invisible and its unfinished puts
+  // invalid. The code below only frees their memory.
   constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
   auto work = static_cast<size_t>(space.blocks.load());
   if (space.ssd_bytes.load() > 0)
@@ -476,8 +482,9 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   stripe->free(id);
 }
 
-// Returns the cause to report for later misses of a dropped block. The plan treats DRAM and SSD as
-// one cache, so its victims count as evicted from the SSD even if they were never written there.
+// Returns the cause to report when a client later misses this dropped block. A block that the
+// eviction plan chose is reported as evicted from the SSD even if it was never written there,
+// because the plan treats DRAM and SSD as one cache.
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;

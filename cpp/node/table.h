@@ -39,14 +39,17 @@ struct Committing {
   uint64_t length = 0;
   Stamp stamp = 0;
   Checksums parts;
-  std::string text;  // Holds the original string of a text key, and is empty for other keys.
+  // If the client used a string as the key, holds that string. Otherwise it is empty.
+  std::string text;
   PartSizeId part_size = 0;
-  // A promotion sets the block's SSD location here. The commit fails if that copy is gone.
+  // For a block being promoted from the SSD, holds its location there. The commit fails if the SSD
+  // copy has been erased meanwhile.
   std::optional<TierRef> from = std::nullopt;
   uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
   // For a replica from another node, holds the BatchClock time at which the copy was requested.
   uint64_t copied_at = 0;
-  // Holds the BatchClock time of the put. A replica has it only if the put followed a removal.
+  // Holds the BatchClock time at which a client put the block. For a replica from another node it
+  // is zero, unless the block was recently removed and then put again.
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
   bool reused = false;  // True if the block had been reused before a warm restart.
@@ -56,7 +59,8 @@ struct Committing {
 // These counters only increase, and are read without a lock.
 struct BlockCounters {
   std::atomic<uint64_t> commits{0}, evictions{0}, removals{0}, corrupt{0};
-  // Counts the blocks that matches and gets asked for, and those that they found.
+  // These counters track the blocks requested by match and get calls, and how many of them were
+  // found.
   std::atomic<uint64_t> requested{0}, hits{0};
   std::atomic<uint64_t> scrubbed{0}, committed_bytes{0}, pins_refused{0};
   std::atomic<uint64_t> restored_from_pool{0};  // Counts the blocks restored by a warm restart.
@@ -83,11 +87,11 @@ class BlockTable {
   bool holds(const BlockKey& key, const Namespace& space) const {
     return tier_of(stripes_.name(key, space)) != TierKind::kNone;
   }
-  // Returns whether any of the blocks is only on SSD. With `run`, the search stops at the first
-  // miss.
+  // Returns whether any of the blocks is on SSD but not in DRAM. If the `run` flag is set, the
+  // search stops at the first key that the node does not hold.
   bool any_demoted(KeySpan keys, const Namespace& space, bool run) const;
-  // Updates a block's last-access time, and returns whether the node holds it. If `used` is false,
-  // the call does not count as a hit, and only keeps a prefix block more recent than its children.
+  // Updates a block's last-access time, and returns whether the node holds the block. Pass `used` =
+  // false if this is not a hit, and the block only has to outlive the later blocks of its prompt.
   bool touch(const BlockName& name, Stamp stamp, bool used);
   // Leases a block in DRAM and updates its last-access time. Returns nullopt on a miss.
   std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);
@@ -104,9 +108,9 @@ class BlockTable {
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // Sets or releases the block's persistent pin, which no session owns. Returns false if the block
-  // is not in DRAM, the pin is refused, or there is none to release. A `moved` pin came with a
-  // copied or restored block.
+  // Sets or releases the block's persistent pin, which outlives all sessions. Returns false if the
+  // block is not in DRAM, the pin is refused, or there is no pin to release. Set `moved` if the
+  // block was already pinned on another node or before a restart.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
   // Releases the persistent pin, and leaves a tombstone so that a replica already in flight does
   // not bring the pin back (see unkept_since()).
@@ -138,8 +142,9 @@ class BlockTable {
   bool wants_replicas() const { return uses_.is_wanted() || tier_index_.has_restored_replicas(); }
 
   // ---- for the evictor, the compactor, the replicas and the scrubber
-  // Switches an idle block to the slot `to`, which must have the same size class and already hold
-  // its bytes. Returns the old slot, which the caller frees.
+  // Points the entry of an unleased, unpinned block at a new slot, and returns the old slot for the
+  // caller to free. The new slot must have the same size class and already contain the block's
+  // data.
   SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   // Leases a block without updating its last-access time.
   void lease(const LockedStripe& stripe, uint32_t id);
@@ -190,7 +195,8 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
-  // Counts the clears deferred to sweep_cleared(), and those that it has finished.
+  // These counters track the clear() calls that left memory for sweep_cleared() to free, and how
+  // many of those sweeps are done.
   std::atomic<uint64_t> clears_{0}, clears_swept_{0};
   BlockCounters counters_;
 };

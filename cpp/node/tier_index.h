@@ -22,8 +22,8 @@ class TierIndex {
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
-  // Works like find_demoted(), but also touches the block, so that the tier keeps it until it is
-  // read.
+  // Works like find_demoted(), but also updates the block's access time, so that the SSD does not
+  // evict the block before the caller reads it.
   std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
   // Visits a stripe's SSD blocks, including those also in DRAM or on an offline disk, and releases
@@ -32,7 +32,8 @@ class TierIndex {
   // Calls Tier::touch() for the block. Returns nullopt if it has no readable SSD copy.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas);
-  // Commits a demoted block, replacing any copy that is on an offline disk or from before a clear.
+  // Commits a block that was written to the SSD. Replaces any unusable older copy, that is, one on
+  // an offline disk or one whose namespace has been cleared since.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
   // Erases the block's SSD copy, even on an offline disk. Returns whether there was one.
   bool erase(const LockedStripe& stripe, const BlockName& name);
@@ -49,8 +50,8 @@ class TierIndex {
   }
   // Returns the digests of the namespaces whose tenants are over their SSD quota.
   std::set<const std::string*> over_quota() const;
-  // Erases a block that the tier is evicting or has found corrupt. Returns false if the block is
-  // already gone, or if a recent access has spared it.
+  // Erases a block that the SSD tier is evicting or has found corrupt. Returns false if the block
+  // is already gone, or if its eviction was cancelled because it has just been accessed.
   bool lose(const TierBlock& block, bool evicted);
   // Indexes a block found on disk at startup. Returns false if the block was cleared or is already
   // indexed. `space` must be the record's namespace.

@@ -16,8 +16,9 @@ constexpr Nanos kCopyShare = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// Returns whether a get may leave its SSD blocks for a later retry. After a failed promotion, a
-// retry is pointless if pinned blocks occupy every slot.
+// Returns whether a get may skip the blocks that are on SSD and let the client request them again.
+// If they have already failed to load and pinned blocks fill all of DRAM, such a retry is
+// pointless.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
   const uint64_t pinned = node.blocks().quotas.num_pinned();
@@ -104,7 +105,8 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
-  // Advancing the clock makes the new blocks' grace period start now, however long the write took.
+  // New blocks are protected from eviction for a short time. Advance the clock so that this time
+  // counts from the commit, not from the start of the write.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
@@ -177,7 +179,8 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   };
   const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
-  // A block that was copied early is discarded if it has since been removed or replaced.
+  // Some blocks were copied to the caller as they arrived from the SSD. Discard such a copy if the
+  // block has since been removed or replaced.
   for (const auto& [item, entry] : copied) {
     const std::optional<Found>& found = leases->items[item];
     done[item] = found && found->entry == entry;
@@ -257,8 +260,8 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
-// The changes are taken before the keys are looked up, so that the next call reports any change
-// that follows a lookup.
+// Fetch the list of changed keys before looking up `keys`. A block that changes after its lookup is
+// then sure to be reported by the next call.
 wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
@@ -268,7 +271,8 @@ wire::Watched LocalTransport::watch(KeySpan keys) {
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
-    // The lookup takes the stripe's lock, under which changes are logged, so that none is missed.
+    // Changes are logged under the stripe's lock. Taking that lock here ensures that a concurrent
+    // change is either seen by this lookup or logged for the next call.
     const auto [stripe, id] = blocks.stripes.find(name);
     const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
     const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;
@@ -376,7 +380,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  // A removal also advances the clock, so that its tombstones get the current time.
+  // Removing blocks also advances the logical clock, so that the tombstones of those blocks record
+  // the current time.
   const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
@@ -429,8 +434,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// If pinning a block in DRAM fails, the tenant is at its pin limit. A hard pin then releases the
-// namespace's soft pins and tries again.
+// If a block is in DRAM but cannot be pinned, the tenant has reached its pin limit. Unless the new
+// pin is itself soft (best-effort), the namespace's soft pins are then released to make room.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();

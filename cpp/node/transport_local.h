@@ -50,7 +50,8 @@ class LocalTransport final : public Transport {
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
-  // Tries reserve_more() once, without waiting. Returns true if no block lacks space any more.
+  // Tries once, without waiting, to reserve the put's missing slots. Returns true if none is
+  // missing afterwards.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -87,14 +88,15 @@ class LocalTransport final : public Transport {
   std::vector<Status> verify(LeaseBatch& leases) override {
     return verify(leases, 0, leases.items.size());
   }
-  // Verifies the checksums of the items in [first, end).
+  // Verifies the checksums of the leased blocks with indexes in [first, end).
   std::vector<Status> verify(LeaseBatch& leases, size_t first, size_t end);
   Id ticket(LeaseBatch& leases) override { return session_->ticket(leases); }
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
   // Applies the operation to each key, and returns the number of successes. `ssd_wait` is the
-  // timeout for the SSD, or 0 for the node's default. `results` gets wire::Applied's flags per key.
+  // timeout for the SSD, or 0 for the node's default. `results` receives each key's outcome,
+  // encoded as in the wire::Applied reply.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                std::vector<uint8_t>* results = nullptr, PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override {

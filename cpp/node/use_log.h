@@ -1,8 +1,10 @@
-// UseLog collects the puts and accesses of replicated blocks for the master, which refreshes their
-// access times on the other nodes and restores missing replicas (master/copy_scheduler.h).
+// UseLog records puts and reads of replicated blocks, to be reported to the master. The master then
+// updates the access times of the other replicas, and recreates any that are missing
+// (master/copy_scheduler.h).
 //
-// Only a block's first access in each *period* is logged; a period is a fraction of the eviction
-// age. A put is reported after a delay, since its client is still writing the other replicas.
+// To limit traffic, each block's accesses are logged at most once per period. The period is a
+// fraction of the time that an unused block stays cached. A put is reported after a delay, to give
+// the client time to write the other replicas.
 // Threads: any. No other lock is taken while mutex_ is held. The class reads no clock.
 #pragma once
 
@@ -25,7 +27,8 @@ class UseLog {
     Stamp stamp = 0;
     uint8_t replicas = 1;
   };
-  // The log is off until some block needs several replicas, so lookups can skip the replica counts.
+  // Logging stays off until some block needs more than one replica. Until then, lookups save the
+  // cost of reading each block's replica count.
   bool is_on() const { return is_wanted() && clock_.timed(); }
   // Returns whether any block has asked for several replicas, even on a node outside a cluster.
   bool is_wanted() const { return wanted_.load(std::memory_order_relaxed); }

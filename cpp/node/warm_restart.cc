@@ -7,8 +7,8 @@
 namespace kvstore {
 namespace {
 
-// Each thread restores about this many blocks before the mutex is released, which limits how long a
-// concurrent removal waits.
+// Each thread restores about this many blocks before the mutex is released, so that a client that
+// removes a block meanwhile does not wait long.
 constexpr size_t kSettledAtOnce = 1024;
 
 }  // namespace
@@ -108,7 +108,8 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
-// All blocks of a stripe go to the same thread, so that its eviction policy gets them in age order.
+// All blocks of one hash table stripe are restored by the same thread, so that they enter the
+// stripe's eviction list oldest first.
 bool WarmRestart::deal(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
   const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
@@ -125,7 +126,8 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
 
 void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   ManifestBlock block;
-  // The previous block's part size is cached, because looking up its id takes a lock.
+  // Looking up the id of a checksum part size takes a lock, so the previous block's id is reused if
+  // the size is the same.
   uint64_t part_bytes = 0;
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
@@ -208,7 +210,8 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // Blocks that still await a master's approval are passed on too; the next process will ask again.
+  // Blocks from the previous restart may still be waiting for a master's permission to be served.
+  // Include them in the new manifest too; the next process will ask for permission again.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

@@ -55,14 +55,15 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    // Holds a lease if the slot's block is in the table, and kNoEntry if the slot is only
-    // allocated.
+    // If the slot contains a committed block, this lease keeps the slot from being reused.
+    // Otherwise the value is kNoEntry.
     EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
   // Lists the manifest's blocks that one thread restores or discards, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
-  // Distributes the next blocks among the threads, and returns false if none were left.
+  // Distributes the next batch of blocks among the restoring threads. Returns false if no blocks
+  // were left.
   // REQUIRES: the thread in settle() holds mutex_, also for the next two functions.
   bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
@@ -80,8 +81,8 @@ class WarmRestart {
   // Holds the slot of each block in the manifest, or kNoSlot if it could not be allocated.
   std::vector<SlotId> slots_;
   size_t num_settled_ = 0;
-  // These sets hold the fingerprints of the blocks removed during the restart, and of the
-  // manifest's pinned blocks.
+  // Both sets hold block fingerprints. removed_ has the blocks that clients removed during the
+  // restart, and pinned_ has the blocks that were pinned before it.
   std::unordered_set<uint64_t> removed_, pinned_;
   std::unordered_map<SlotId, Hold> holds_;
 };

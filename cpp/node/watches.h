@@ -1,4 +1,5 @@
-// Watches collects the keys whose tier has changed, for each session that watches a namespace.
+// A session can watch a namespace for changes. For each such session, the Watches class collects
+// the keys of the blocks that were added, dropped or moved between tiers.
 // Threads: any. mutex_ may be taken while a stripe is locked.
 #pragma once
 
@@ -14,8 +15,9 @@ class Watches {
     bool resync = true;  // True if changes were lost, so that any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // Starts a watch, which lasts as long as the returned object. Returns null if the namespace has
-  // too many watches; take(nullptr) then always asks for a resync.
+  // Starts watching a namespace for changes, until the returned object is destroyed. Returns null
+  // if the namespace has too many watchers. Passing that null to take() is allowed, and reports
+  // that any key may have changed.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);

@@ -6,14 +6,15 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
-// A class with fewer prompts than this takes its estimate mostly from similar classes.
+// Reuse rates are learned per class of prompts. Until a class has seen this many prompts, its rate
+// is estimated mostly from similar classes.
 constexpr double kPriorTurns = 4;
-// The learned statistics have a half-life of this many prompts, or of as many prompts as the cache
-// holds if that is more.
+// The learned statistics decay with a half-life of this many prompts. If the cache holds more
+// prompts than that, their number is the half-life instead.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
-// A prefix with this many branches, such as a system prompt, gets a class of its own, because its
-// reuse says nothing about any single conversation.
+// A prefix with at least this many different continuations, such as a system prompt, counts as
+// shared. Its reuse is tracked separately, because it says nothing about any single conversation.
 constexpr uint32_t kSharedChildren = 3;
 constexpr ReuseModel::Class kSharedClass = ReuseModel::kClasses - 2;
 
@@ -43,8 +44,8 @@ class AdaptivePolicy::Waits {
   int64_t blocks_ = 0;
 };
 
-// Classifies a prompt by the pause before it and the number of blocks it added. Both scales are
-// logarithmic, so the classes suit any request rate and block size.
+// Classifies a prompt by the time since the conversation's previous turn, and by its number of new
+// blocks. Both are bucketed logarithmically, to suit any request rate and block size.
 AdaptivePolicy::Class AdaptivePolicy::Turn::class_of() const {
   constexpr unsigned kSizes = ReuseModel::kGroupClasses, kPauses = 20;
   const bool follows = seen > 1 && seen + 1 >= added;
@@ -115,8 +116,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// When a prompt arrives in several pieces, each piece repeats the prefix. That repetition does not
-// count as reuse.
+// A long prompt may be reported in several calls, each of which repeats the blocks of the earlier
+// calls. Those repeated blocks do not count as reused.
 void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
                          bool needs_tail) {
   now_ = now;
@@ -149,10 +150,11 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }
 
-// Assigns the prompt's class to its blocks, and starts timing the wait for their next access.
+// Puts the prompt's blocks into a class for the reuse statistics, and starts measuring the time
+// until their next access.
 void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
-  // Parent links are set first, from the last block backwards, so that no inner block is queued as
-  // a leaf.
+  // Link each block to its parent first, starting from the end of the prompt. Otherwise a block in
+  // the middle would briefly look like a leaf, and be queued for eviction.
   for (size_t depth = chain.size(); depth-- > 0;)
     set_parent(chain[depth].id, depth == 0 ? kNoBlock : chain[depth - 1].id);
   size_t num_shared = chain.size();
@@ -195,7 +197,8 @@ void AdaptivePolicy::train() {
 
 // ---- grace periods ------------------------------------------------------------------------------
 
-// Starts a grace period for the block. Only leaves are evicted, so its prefix is protected too.
+// Protects the block from eviction for a short grace period. The earlier blocks of its prompt are
+// then safe too, because only leaves of the prefix tree are evicted.
 void AdaptivePolicy::protect(BlockId id, size_t added) {
   change(id, [](Block& one) { one.in_grace = true; });
   if (std::exchange(protected_[id], grace_.next()) != grace_.next()) grace_.hold(grace_.next(), id);
@@ -212,8 +215,9 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 
 // ---- victim selection ---------------------------------------------------------------------------
 
-// Small additions to long prompts can leave every block protected by a grace period. The oldest
-// grace periods then end early, until there is a victim.
+// Appending a block briefly protects its whole prompt from eviction, so a few appends to long
+// prompts can protect the entire cache. In that case the oldest protections are ended early, until
+// some block can be evicted.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&

@@ -2,15 +2,15 @@
 // to get per unit of time in the cache (reuse_model.h). Plan (plan.h) feeds it prompts and acts on
 // its choices.
 //
-// The blocks form prefix trees, and only leaves are evicted, so a suffix goes before its prefix.
-// The victim is the leaf with the lowest density, which may belong to a new prompt once its grace
-// period has ended (grace.h). Only the oldest and the newest leaf of each class are compared. A
-// model with sliding windows or recurrent states gets no hit without a prompt's last blocks, so
-// once those are evicted, the rest of that prompt follows.
+// The blocks form prefix trees, and only leaves are evicted, so a prompt is evicted from its end.
+// The victim is the leaf with the lowest hit density. Even a new prompt can be chosen, once the
+// short protection after its put has ended (grace.h). To save time, only the oldest and the newest
+// leaf of each class are compared. An LLM with sliding windows or recurrent states gets no hit
+// without a prompt's last blocks, so once those are evicted, the rest of that prompt follows.
 //
-// A *turn* is one prompt, which may arrive in several pieces. A block's class depends on its last
-// turn: the pause before that turn, and the number of blocks that it added. Evicted blocks leave
-// ghost entries (ghosts.h), so that the model still learns from their reuse.
+// A *turn* is one prompt of a conversation. Blocks are grouped into classes by the turn that last
+// used them: how long after the previous turn it came, and how many blocks it added. Evicted blocks
+// are remembered (ghosts.h), so that later requests for them still count in the reuse statistics.
 // Threads: one at a time. The class reads no clock.
 #pragma once
 
@@ -43,8 +43,8 @@ class AdaptivePolicy {
   // prompt, the call counts as a continuation of that prompt.
   // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
-  // Appends a block to its parent's prompt, and returns that prompt's access time. If the parent is
-  // already evicted, the new block is evicted at once.
+  // Appends a block to the prompt that ends in `parent`, and returns that prompt's access time. If
+  // the parent is already evicted, the new block is evicted at once.
   // REQUIRES: the parent was used before, and the new block is not retained yet.
   Ticks extend(BlockId parent, const Link& link);
   void move(BlockId id, Share share);
@@ -75,10 +75,11 @@ class AdaptivePolicy {
   };
   using Leaves = std::set<std::pair<Ticks, BlockId>>;
   struct OfShare {
-    std::map<Class, Leaves> leaves;  // A class's set of leaves may be empty.
+    // Groups the evictable blocks by their ReuseModel class. A group may be empty.
+    std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // Holds the last victim's access time and its parent block. The parent is evicted next if the
-    // prompt is useless without its suffix.
+    // Holds the access time and the parent of the block that was evicted last. If a partial prompt
+    // gives no hit, as with sliding-window attention, that parent is evicted next.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {
@@ -105,7 +106,7 @@ class AdaptivePolicy {
   // Recent prompts are indexed by the hash of their last block.
   std::vector<Turn> turns_ = std::vector<Turn>(4096);
   Grace grace_{0};
-  // Maps each block in a grace period to the number of the put that protects it.
+  // Maps each block that a recent put protects from eviction to that put's sequence number.
   std::unordered_map<BlockId, uint64_t> protected_;
   Ghosts ghosts_;
   ReuseModel model_;

@@ -20,7 +20,7 @@ struct Wait {
 class Ghosts {
  public:
   size_t capacity() const { return buckets_.size() * kWays; }
-  // Empties and resizes the table, calling forget(wait) for each old entry.
+  // Empties and resizes the table, passing each old entry to the `forget` callback.
   void reset(size_t capacity, Ticks now, auto&& forget) {
     std::vector<Bucket> fresh(capacity / kWays + 1);
     for_each(now, forget);

@@ -25,8 +25,9 @@ class LruShadow {
       ++size_;
     }
   }
-  // Removes one block that was last accessed at `since`, and returns whether LRU still held it. If
-  // that prompt is partly evicted, the first calls succeed, which models a surviving prefix.
+  // Removes one block with the last-access time `since`, and returns whether the simulated cache
+  // held such a block. Callers go through a prompt from its start, so a partly evicted prompt gets
+  // hits on its first blocks.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;
@@ -51,7 +52,8 @@ class LruShadow {
     size_t blocks;
   };
   Use* find(Ticks since) {
-    // A prompt's blocks share one access time, so the previous search result usually still fits.
+    // All blocks of a prompt have the same access time, so try the previous call's result before
+    // searching.
     if (last_ >= uses_.size() || uses_[last_].since != since) {
       last_ = static_cast<size_t>(std::ranges::lower_bound(uses_, since, {}, &Use::since) -
                                   uses_.begin());

@@ -6,8 +6,9 @@ namespace {
 // These fractions of DRAM and SSD are marked evict-first in advance. Hints take time to reach the
 // nodes, and an SSD can reuse a region only when many of its blocks are evictable.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// Whenever the store has to evict a retained block, the plan chooses one more victim in advance, up
-// to kShortfallMax of the store. This margin decays over kShortfallFills turnovers of the cache.
+// Each time the cache runs out of evict-first blocks and evicts a retained one, the plan marks one
+// more block evict-first in advance. These extra blocks are limited to kShortfallMax of the cache.
+// Their number decays while the cache's contents are replaced kShortfallFills times.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -68,8 +69,8 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// Detects repeated matches of one request, such as by a router, an engine and each of its ranks.
-// They must not count as reuse.
+// Returns whether this lookup repeats an earlier one for the same request. A router, an engine and
+// each of its ranks may all look up one prompt, which must not count as reuse.
 bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   const uint64_t name = name_of(end);
   auto& [last_name, last_time] = ends_[name % ends_.size()];
@@ -92,7 +93,7 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   links.reserve(chain.size());
   for (const BlockKey& key : chain) {
     const Link link = link_of(key);
-    // A valid chain never repeats a key, so the prompt is cut at the first duplicate.
+    // A valid prompt never contains a key twice, so the prompt is cut off at the first duplicate.
     if (std::exchange(records_[link.id].named, true)) break;
     if (records_[link.id].state == State::kHeld && policy_.share_of(link.id) != share) {
       --shares_[policy_.share_of(link.id)].num_held;
@@ -115,12 +116,12 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   classify(added, true);
 }
 
-// Compares the hits of the plan and of LRU on one prompt. While the plan is active, its hits are
-// the store's real hits rather than simulated ones.
+// Compares how many hits this prompt gets under the eviction plan and under LRU. While the nodes
+// follow the plan, the plan's hits are taken from the real cache instead of being simulated.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // A block may be counted in another partition, if its tenant has reached or dropped below its
-  // quota since the block's last access.
+  // A tenant at its quota has its own simulated LRU cache, and all other tenants share one. The
+  // tenant may have switched between the two since a block's last access, so both are searched.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -134,8 +135,8 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     if (depth == lru_end && in_lru) ++lru_end;
     if (depth == plan_end && in_plan) ++plan_end;
   }
-  // If the model needs a prompt's suffix, a match that stops short of a previously seen block
-  // yields no hits at all.
+  // With sliding-window attention or recurrent state, a cached prompt is useless without its last
+  // blocks. If those were evicted, count no hits at all.
   for (size_t* const end : {&plan_end, &lru_end}) {
     if (needs_tail && *end < links.size() && links[*end].since) *end = skip;
   }
@@ -184,8 +185,9 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// Widens the margin of victims chosen in advance if the store had to evict a retained block. A
-// prompt that is too long for the store does not count, since more victims would not have helped.
+// Called when the cache loses a block. If the plan wanted to retain that block, more blocks are
+// marked evict-first in advance from now on. The exception is a prompt too long for the cache,
+// where marking more would not have helped.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);

@@ -9,10 +9,11 @@
 //      while it measures more hits than LRU (policy_selector.h). Otherwise the plan is a
 //      simulation.
 //
-// The plan's capacity is the number of its blocks that the store really holds, minus a margin of
-// victims chosen in advance. This accounts for block sizes, ranks, replicas and unmatched blocks
-// without modelling them. A tenant at its quota replaces its own blocks, and therefore gets its own
-// partition of the plan, called a *share*.
+// The plan measures the cache's capacity by counting how many of the blocks that it tracks are
+// really stored. It therefore needs no model of block sizes, ranks, replicas or untracked data. It
+// retains slightly fewer blocks than that, so that victims are ready in advance. A tenant at its
+// quota replaces its own blocks, and therefore gets its own partition of the plan, called a
+// *share*.
 //
 // The plan is soft state: an error in it costs only hits. After a call throws bad_alloc the plan is
 // inconsistent, and its owner must create a new one.
@@ -29,13 +30,14 @@ namespace kvstore {
 
 class Plan {
  public:
-  // Store is the cache that the plan manages. One key represents all shards of a block, and the
-  // block counts as held only if every shard is.
+  // Store is the plan's interface to the cache. One key stands for all tensor-parallel shards of a
+  // block, and the block counts as stored only if all of them are present.
   class Store {
    public:
     virtual ~Store() = default;
     virtual bool holds(const BlockKey& key) = 0;
-    // Sends an eviction hint to the nodes that hold these blocks, and returns which are held.
+    // Sends an eviction hint to the nodes that hold these blocks. Returns, for each key, whether
+    // the block is stored.
     virtual std::vector<bool> classify(std::span<const BlockKey> keys, bool retain) = 0;
   };
   using Tenant = AdaptivePolicy::Share;  // Zero means no tenant.
@@ -48,8 +50,9 @@ class Plan {
   // Records a put that appends blocks after keys[0]. Does nothing if the plan does not know
   // keys[0].
   void extended(std::span<const BlockKey> keys);
-  // Records that a shard entered or left a tier. Returns true if its block should be retained,
-  // false if it should be evicted first, and nullopt if the plan does not know it.
+  // Records that one rank's shard of a block was added to or dropped from DRAM or SSD. Returns true
+  // if the block should be retained, false if it should be evicted first, and nullopt if the plan
+  // does not track the block.
   std::optional<bool> moved(const BlockKey& key, bool arrived);
   void set_at_quota(std::set<Tenant> tenants) { at_quota_ = std::move(tenants); }
   bool is_at_quota(Tenant tenant) const { return at_quota_.contains(tenant); }
@@ -61,7 +64,8 @@ class Plan {
   void set_room(const Room& room) { room_ = room; }
   // Chooses one victim and marks it evict-first, if the plan retains more blocks than fit.
   std::optional<BlockKey> evict_one();
-  // Rechecks whether the store still holds a batch of blocks, since a dead node reports no losses.
+  // Checks, for the next batch of tracked blocks, whether they are still stored. This finds the
+  // blocks that were lost without notice, as when a node dies.
   void scrub();
 
   bool is_active() const { return selector_.is_active() && policy_.size() > 0; }
@@ -80,7 +84,8 @@ class Plan {
   using BlockId = AdaptivePolicy::BlockId;
   using Link = AdaptivePolicy::Link;
   enum class State : uint8_t { kVacant, kAwaited, kHeld, kLost };
-  // A block has a Record while the plan retains it, the store holds it, or its put is expected.
+  // The plan keeps a Record for each block that it wants retained, that is still stored, or that a
+  // client is expected to put.
   struct Record {
     BlockKey key;  // The key of rank 0 represents all shards of the block.
     Tenant tenant = 0;
@@ -90,8 +95,8 @@ class Plan {
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
-    // This extra fraction of the held blocks is marked evict-first in advance. It grows when the
-    // store runs out of victims and has to evict retained blocks.
+    // This extra fraction of the stored blocks is marked evict-first in advance. It grows whenever
+    // the cache runs out of such blocks and has to evict one that the plan wanted to retain.
     double shortfall = 0;
   };
   static BlockKey first_shard(const BlockKey& key) {
@@ -118,14 +123,15 @@ class Plan {
   std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
   std::deque<Record> records_;                 // The index is the BlockId.
   std::vector<BlockId> vacant_;
-  // Lists the victims whose put has not arrived yet, oldest first. An entry is stale if the block's
-  // last-access time has changed, because the block was matched again or its id was reused.
+  // Lists the blocks that were marked evict-first before a client had put them, oldest first. An
+  // entry is ignored if the block's last-access time has changed since, which means that the block
+  // was requested again or its id was reused.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
   AdaptivePolicy::Share last_share_ = 0;  // The previous victim came from this partition.
-  // is_repeat() caches the last block's hash and the time of each recent prompt here. A collision
-  // overwrites the older entry.
+  // Holds, for each recent prompt, the hash of its last block and the time of its lookup.
+  // is_repeat() uses this as a hash table in which a collision overwrites the older entry.
   std::vector<std::pair<uint64_t, Nanos>> ends_ = decltype(ends_)(1024);
   Ticks now_ = 0;
   size_t scrubbed_ = 0;

@@ -38,18 +38,21 @@ Policy::Anchor* Policy::anchor_of(Stamp stamp) {
   return &anchors_[mix(stamp >> kDepthBits) % kAnchors];
 }
 
-// Finds a block's insert position. Returns its next newer neighbour, or kNone if it is the newest.
+// Finds where a block belongs in a list sorted by access time. Returns its neighbour on the newer
+// side, or kNone if the block would be the newest.
 uint32_t Policy::place_before(const List& list, Stamp wanted) const {
   const auto at = [this](uint32_t id) { return order(nodes_[id].stamp); };
   if (list.newest == kNone || at(list.newest) <= wanted) return kNone;
   if (at(list.oldest) >= wanted) return list.oldest;
-  // The blocks of one call arrive from newest to oldest, so each belongs right behind the last.
+  // A prompt's blocks are inserted with decreasing timestamps, so each one usually belongs right
+  // next to the previously inserted block.
   if (list.hint != kNone && at(list.hint) >= wanted) {
     uint32_t next = list.hint;
     while (at(nodes_[next].older) > wanted) next = nodes_[next].older;
     return next;
   }
-  // Concurrent calls have similar times, so the position is near an end. Search from both ends.
+  // Concurrent requests have similar access times, so the block usually belongs near one end of the
+  // list. Search from both ends at once.
   uint32_t from_new = list.newest;
   uint32_t from_old = list.oldest;
   while (true) {

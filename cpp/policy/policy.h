@@ -1,9 +1,8 @@
 // A Policy orders block ids for eviction. It only proposes victims; node/evictor.h evicts them.
 //
-// A Stamp is a last-access time, made of the call's batch number and the block's depth in its
-// prompt. Later batches have larger stamps, and within a batch the prefix has larger stamps than
-// the suffix. Blocks are ordered by stamp, not by call order, so a parent is never older than its
-// child.
+// A Stamp is a last-access time. Its high bits identify the request, and grow with time. Its low
+// bits encode the block's position in the prompt, such that earlier blocks count as more recent.
+// Evicting in stamp order therefore removes a prompt from its end.
 //
 // Each policy keeps lists sorted by stamp, and decides which list holds a block and which list
 // supplies the next victim:
@@ -36,11 +35,14 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
-// The length_aware policy treats each block as this many calls older than its parent.
+// The length_aware policy evicts the ends of long prompts sooner. It treats each block as older
+// than the preceding block of its prompt by this many clock ticks (one tick per request).
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// This value replaces kBatchesPerBlock in a cluster, where batch numbers count microseconds.
+// In a cluster the access clock counts microseconds instead of requests, so this value is used
+// instead of kBatchesPerBlock.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
-// Batch numbers start high enough that length_aware can backdate any block without underflow.
+// The access clock starts at this value, so that the length_aware policy can subtract from any
+// access time without underflow.
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
@@ -61,11 +63,13 @@ class PolicyRule {
 
  private:
   friend class Policy;
-  // The 2q policy counts the blocks in each of its two lists, and the evictions from the first.
+  // For the 2q policy, these counters track the size of its two lists, and how many blocks were
+  // evicted without ever being reused.
   std::atomic<int64_t> held_[kNumClasses + 1][2] = {};
   std::atomic<int64_t> all_held_{0};
   std::atomic<int64_t> gone_{0};
-  // 2q has forgotten the evictions up to this number. It remembers one eviction per cached block.
+  // The 2q policy numbers its evictions, and remembers only as many as the cache has blocks.
+  // Evictions up to this number have been forgotten.
   std::atomic<int64_t> forgotten_{0};
 };
 
@@ -75,11 +79,12 @@ class Policy {
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
-  // Adds a block with its last-access time. 2q uses `name`, the key's hash, to recognise a recently
-  // evicted block. `returns` marks the block as reused in any case, as after a promotion.
+  // Adds a block with its last-access time. `name` is the key's hash, by which the 2q policy
+  // recognises a recently evicted block and treats it as reused. The `returns` flag forces that
+  // treatment, for example for a block promoted from the SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);
-  // Updates a block's last-access time. If `used` is false, the call does not count as a hit, and
-  // only keeps a prefix block more recent than its children.
+  // Updates a block's last-access time. Pass `used` = false if this is not a hit, and the block
+  // only has to outlive the later blocks of its prompt.
   void touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
   void erase(uint32_t id, SizeClass size_class);
   // Reinserts a block that erase() took off its list.
@@ -87,7 +92,8 @@ class Policy {
   // Assigns a block to another list. Call this only between erase() and put_back().
   void set_list(uint32_t id, unsigned list) { list_numbers_[id] = static_cast<uint8_t>(list); }
   unsigned list_number(uint32_t id) const { return list_numbers_[id]; }
-  // Records that an erased block was evicted, so that 2q recognises it if it is put again.
+  // Call this after erase() if the block was evicted, so that the 2q policy recognises the block if
+  // it is put again.
   void evicted(uint32_t id, uint64_t name);
 
   // victim() returns the next block to evict from a list, and oldest() its last-access time. For an
@@ -120,9 +126,10 @@ class Policy {
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // Blocks appended to a long prompt inherit its old access time (node/registered_prefixes.h), so
-  // they belong in the middle of a list. An Anchor avoids the search by remembering the last block
-  // inserted with that time. anchor_of() returns null for blocks near the start of a prompt.
+  // Blocks appended to a long prompt get that prompt's old access time
+  // (node/registered_prefixes.h), so they belong in the middle of a sorted list, which is slow to
+  // search. An Anchor remembers where the prompt's previous block was inserted. Blocks near the
+  // start of a prompt use no Anchor.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;
@@ -138,11 +145,12 @@ class Policy {
   std::vector<Node> nodes_;            // The index is the block's id.
   std::vector<uint8_t> list_numbers_;  // Maps a block's id to the list that it is on.
   std::vector<List> lists_;
-  // Caches an insert position for each batch number. A hash collision overwrites the older one.
+  // This hash table maps an access time to the position where a block with that time was last
+  // inserted. A collision overwrites the older entry.
   std::vector<Anchor> anchors_;
   size_t size_ = 0;
-  // 2q's ghost list maps the hash of each block evicted without reuse to its eviction number. It
-  // remembers as many blocks as the cache holds.
+  // The 2q policy remembers here the blocks that were evicted without ever being reused, up to as
+  // many as the cache holds. Each key hash maps to the sequence number of the eviction.
   std::unordered_map<uint64_t, int64_t> gone_;
   std::deque<std::pair<int64_t, uint64_t>> gone_in_order_;
 };

@@ -33,7 +33,7 @@ class PolicyCache final : public Plan::Store {
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
   // A smaller capacity takes effect at the next use().
   void set_capacity(size_t capacity) { capacity_ = capacity; }
-  // Removes the blocks for which `goes` returns true, and resets the adaptive policy's plan.
+  // Removes the blocks that match the predicate, and resets the adaptive policy's eviction plan.
   void remove_if(const std::function<bool(uint64_t name)>& goes);
   bool follows_plan() const { return plan_ != nullptr && plan_->is_active(); }
 

@@ -1,13 +1,13 @@
 // PolicySelector decides whether the adaptive plan or LRU is the active policy, by comparing their
 // hits on each prompt.
 //
-// The inactive policy takes over once it has gained enough hits since it was last behind (a CUSUM
-// test). The gain must pass one threshold in blocks, because a large store is noisy, and another in
-// whole prompts, because a small store holds only a few.
+// The inactive policy takes over once its cumulative lead in hits is large enough (a CUSUM test).
+// The lead must exceed a fraction of the cache's capacity, to filter out noise in a large cache. It
+// must also amount to several whole prompts, so that one prompt cannot decide in a small cache.
 //
-// After the traffic changes, the plan's losses show only when the new blocks are requested again,
-// and by then they are evicted. To stay active, the plan must therefore keep gaining: a little per
-// requested block, plus, for each new block, a fraction of its recent gain per new block.
+// When the workload changes, the eviction plan may evict the wrong blocks long before the misses
+// show. A tie with LRU is therefore not enough for the plan to stay active. It must stay ahead by a
+// margin, which grows with the number of new blocks and with the plan's recent lead.
 // Threads: one at a time.
 #pragma once
 
@@ -44,10 +44,12 @@ class PolicySelector {
  private:
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // The recent totals span this many prompts or this many cache turnovers, whichever is longer.
+  // The recent hit counts cover about kRecentPrompts prompts, or enough traffic to fill the cache
+  // kRecentFills times, whichever is more.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
-  Blocks recent_;                    // These totals decay exponentially.
-  double blocks_ = 0, prompts_ = 0;  // Both sums accumulate the evidence for switching policies.
+  Blocks recent_;  // These totals decay exponentially.
+  // These sums measure the inactive policy's lead in hits, in blocks and in whole prompts.
+  double blocks_ = 0, prompts_ = 0;
   bool is_active_ = false;
 };
 

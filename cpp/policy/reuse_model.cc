@@ -10,11 +10,12 @@ namespace {
 
 // Two cohorts of blocks are merged if their access times differ by less than 1/16 of their age.
 constexpr Ticks kCohortShare = 16;
-// Less than one reuse in this many accesses counts as noise, because the table of evicted blocks
-// (ghosts.h) has occasional false positives.
+// If fewer than one in this many accesses is a reuse, the model assumes that there is no reuse at
+// all. So few reuses could be false positives from the table of evicted blocks (ghosts.h).
 constexpr double kNoiseShare = 1000;
-// A late hit is worth 20% less with each doubling of its age. Where reuse rates barely depend on
-// age, the oldest block is therefore evicted, as under LRU, and noise does not decide.
+// Hits on old blocks are discounted by 20% for each doubling of the block's age. If reuse rates
+// barely depend on age, this discount makes the policy evict the oldest block, like LRU, instead of
+// following noise.
 constexpr double kDiscountPerBin = 0.946;
 // Each reuse rate is smoothed over this many age bins on either side.
 constexpr unsigned kSmoothBins = 3;
@@ -30,8 +31,9 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
-// The block did not exist before `now`, so ending a wait for -1 blocks both adds it to its cohort
-// and subtracts the time that it has not really waited.
+// The new block is counted as last accessed at `since`, although it did not exist until `now`.
+// Calling end_wait() with a count of -1 adds the block, and also cancels the idle time that would
+// wrongly be counted between those two moments.
 void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
@@ -50,7 +52,8 @@ void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool
   if (reused) one.counts.reused[bin_of(now - since)] += static_cast<double>(blocks);
 }
 
-// Adds the time that these blocks have waited since the last training to the age bins.
+// Adds these blocks' idle time to the histogram by age. Only the time since the last train() call
+// is added.
 void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
   const Ticks from = std::max(since, trained_at_) - since, to = now - since;
   const unsigned first = bin_of(from), last = bin_of(to);
@@ -61,7 +64,8 @@ void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t block
   one.counts.waited[last] += weight * static_cast<double>(to - start_of(last));
 }
 
-// Brings a class's waiting times up to `now`, and merges cohorts of similar age.
+// Counts the idle time of one class's blocks up to `now`, and merges groups of blocks that have
+// similar ages.
 void ReuseModel::settle(OneClass& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
@@ -105,12 +109,13 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// Computes the hit density at each age, assuming that a block is kept for the best possible
-// duration. Starting from the oldest age, each age range absorbs the next older range as long as
-// that range's density is at least its own.
+// Computes the hit density (expected hits per unit of time in the cache) for each block age,
+// assuming that the block is evicted at the best moment. The loop goes from old to young, and
+// extends a block's stay into older age ranges as long as that does not lower its density.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // Holds the expected hits, discounted hits and time cached per block that reaches this age.
+    // For a block that reaches this age range, these are its expected hits, the same hits
+    // discounted by age, and its expected time in the cache.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

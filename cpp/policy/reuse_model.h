@@ -1,9 +1,10 @@
 // ReuseModel learns how soon the blocks of each class are reused. From that it derives their hit
 // density: the hits that a block of a given age is expected to get per tick in the cache.
 //
-// A *wait* is the time from one access of a block to the next, whether or not the block is cached.
-// For each class and age, the model counts the reuses and the total time waited. Their ratio is a
-// hazard rate, which stays unbiased when a wait is cut short or old counts decay.
+// A *wait* is the time between two accesses of a block, whether or not the block stays cached. For
+// each block class and age, the model divides the number of reuses by the total time waited. This
+// reuse rate (a hazard rate) stays unbiased even if some blocks are forgotten before their next
+// access, or old counts decay.
 // Threads: one at a time.
 #pragma once
 
@@ -23,17 +24,18 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // Adjacent classes form groups of this size, whose pooled statistics serve as their prior.
+  // Block classes are grouped in sets of this many. A class with few samples relies on the combined
+  // statistics of its group.
   static constexpr unsigned kGroupClasses = 6;
 
   // Starts timing the wait for these blocks' next access. REQUIRES: `since` never decreases.
   void begin_wait(Class of, Ticks since, int64_t blocks);
-  // Adds one block to those that were last accessed at the earlier time `since`.
+  // Adds a new block, and treats it as if it had last been accessed at the earlier time `since`.
   void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Recomputes the hit densities, then decays all counts by the factor `keep`. A class with fewer
-  // than `prior_blocks` samples relies mostly on the rates of its group and of all classes. Hits at
-  // ages above `late` are discounted.
+  // Recomputes the hit densities, then multiplies all counts by the decay factor `keep`. A block
+  // class with fewer than `prior_blocks` samples relies mostly on the statistics of other classes.
+  // Hits on blocks older than the `late` threshold count for less.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -70,8 +72,8 @@ class ReuseModel {
   struct OneClass {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    // The prefix sum of this array gives the number of blocks that waited through each whole age
-    // bin.
+    // This is a difference array: the sum of elements 0 to i is the number of blocks that stayed
+    // unused throughout age bin i.
     Bins crossing{};
     Densities density{};
     bool trained = false;
@@ -82,8 +84,10 @@ class ReuseModel {
 
   std::array<std::unique_ptr<OneClass>, kClasses> classes_;
   Densities pooled_density_{};
-  double num_waits_ = 0;  // This total decays at the same rate as the per-class counts.
-  Ticks trained_at_ = 0;  // The counts include all waiting time up to this moment.
+  // Counts all block accesses, and decays at the same rate as the other statistics.
+  double num_waits_ = 0;
+  // Holds the time of the last train() call, up to which all blocks' idle time has been counted.
+  Ticks trained_at_ = 0;
 };
 
 }  // namespace kvstore

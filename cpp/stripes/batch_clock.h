@@ -1,8 +1,8 @@
-// BatchClock gives each call on a node (a *batch* of blocks) an increasing number, from which the
-// blocks' last-access times are made (Stamp in policy/policy.h).
+// BatchClock is a node's logical clock. It gives each request (a *batch* of blocks) an increasing
+// number, which serves as the last-access time of those blocks (Stamp in policy/policy.h).
 //
-// In a cluster the numbers count microseconds, so that block ages are comparable between nodes.
-// They also do under the adaptive policy, which decides by age. Otherwise they count calls.
+// The clock normally ticks once per request. It counts microseconds instead in a cluster, where
+// block ages are compared between nodes, and under the adaptive policy, which needs real ages.
 // Threads: any. The class reads no clock; callers pass `now`.
 #pragma once
 
@@ -42,8 +42,8 @@ class BatchClock {
   }
 
  private:
-  // Time zero maps to this large batch number, because a replica from another host may have been
-  // accessed before this host's monotonic clock started.
+  // This offset is added to all times so that they stay positive. A replica from another host may
+  // have been last accessed before this host's monotonic clock started.
   static constexpr uint64_t kBase = uint64_t{1} << 44;
   const std::optional<Nanos> start_;
   const bool follows_time_;

@@ -1,5 +1,6 @@
-// NamespaceRegistry owns a node's namespaces, and assigns ids to the sizes of checksummed block
-// parts. Nothing is ever unregistered, so pointers and ids stay valid. Versions only increase.
+// NamespaceRegistry owns a node's namespaces. It also assigns a small id to each part size, which
+// is the number of bytes that one checksum covers. Nothing is ever unregistered, so pointers and
+// ids stay valid. A namespace's version only increases.
 // Threads: any. The registry's mutex may be taken while a stripe is locked.
 #pragma once
 
@@ -16,8 +17,8 @@ namespace kvstore {
 class Tenant;
 class Tier;
 using NamespaceId = uint32_t;
-// Identifies the size of a block's checksummed parts. The size can vary within a namespace, because
-// it depends on the number of ranks that the model is split across.
+// A block is checksummed in equal parts, and a PartSizeId identifies their size. The size can vary
+// within a namespace, because it depends on how many ranks the model runs on.
 using PartSizeId = uint16_t;
 inline constexpr unsigned kPartSizeBits = 10;
 inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);

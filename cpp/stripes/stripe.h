@@ -1,9 +1,9 @@
 // The hash table of the blocks in DRAM is split by key into kStripes *stripes*, each with its own
 // mutex, entries and index.
 //
-// A stripe's mutex also guards the state that other classes keep for that stripe, so a block that
-// moves between tiers is always visible in one of them. The types enforce the locking: a Stripe or
-// PerStripe is accessible only through a LockedStripe, and functions that need the lock take one.
+// A stripe's mutex also guards the data that other classes keep about the stripe's keys, such as
+// the SSD index. A block that moves between DRAM and SSD is therefore always visible in one of
+// them. The types enforce the locking: per-stripe data is accessible only through a LockedStripe.
 // Threads: any. A thread locks one stripe at a time, and may take the mutexes of the pool, the
 //   namespaces, the quotas and the tier while it holds that lock.
 #pragma once
@@ -35,7 +35,7 @@ inline void require(bool holds, const char* rule) {
 struct BlockName {
   const BlockKey& key;
   const Namespace& space;
-  uint64_t hash;  // The hash covers only the key, so it can be equal in two namespaces.
+  uint64_t hash;  // The hash covers only the key, not the namespace.
   uint64_t fingerprint() const { return (hash ^ (uint64_t{space.id} + 1)) * 0x9E3779B97F4A7C15ULL; }
 };
 
@@ -132,8 +132,8 @@ class Slabs {
   size_t used_ = 0;  // Counts the allocated bytes of the last slab.
 };
 
-// GrowingArray can be read without a lock by callers that tolerate stale contents. Outgrown arrays
-// are never freed, so with doubling they take up to half of the total memory.
+// A GrowingArray can be read without a lock by callers that tolerate stale contents. To make that
+// safe, the old buffer is not freed when the array grows, which at most doubles the memory used.
 template <class T>
 class GrowingArray {
  public:

@@ -4,7 +4,9 @@
 //   demote:   admits → reserve → the evictor copies → commit | abort
 //   promote:  find → read
 //
-// Threads: any. Most calls are made under a stripe's lock, so of the calls on blocks only read()
+// Threads: any. Callers usually hold a lock of the block table, so per-block methods other than
+// read() must not wait for a disk. A tier calls TierIndex only from its own thread, and only while
+// it holds none of its own locks.
 //   may wait for a device. A tier calls TierIndex only from its own thread, with none of its own
 //   locks held.
 #pragma once
@@ -22,7 +24,7 @@ class TierIndex;
 
 // A TierRef locates a block in a tier. The same value is never reused for another block.
 struct TierRef {
-  uint64_t generation = 0;  // A block written later never has a smaller generation.
+  uint64_t generation = 0;  // Generations never decrease from one written block to the next.
   uint64_t place = 0;
   bool operator==(const TierRef&) const = default;
 };
@@ -54,10 +56,10 @@ class Tier {
  public:
   virtual ~Tier() = default;
   using Callback = std::function<void()>;
-  // Starts the tier's background work, which evicts through TierIndex::lose(). The tier calls
-  // `wake_evictor` when its write backlog may have cleared, and `room_freed` after freeing space.
-  // The most derived destructor must stop this work first, since the index calls back into the
-  // tier.
+  // Starts the tier's background thread, which evicts blocks through TierIndex::lose(). The tier
+  // calls `wake_evictor` when its write backlog may have cleared, and `room_freed` after freeing
+  // space. A subclass's destructor must stop the thread first, because TierIndex calls the tier's
+  // virtual methods.
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
   // Returns whether the tier accepts the block. `reused` means it was accessed after its put.
@@ -69,14 +71,14 @@ class Tier {
     bool later = false;  // True if space will be available once the tier's pending writes finish.
   };
   virtual Room reserve(uint64_t length, const Namespace& space, bool caller_waits) = 0;
-  // Commits reserved space. If the record cannot be allocated, cancels the reservation and returns
-  // false.
+  // Commits a block that was written into reserved space. If there is no memory for the block's
+  // metadata, cancels the reservation and returns false.
   virtual bool commit(TierRef ref, BlockRecord record) = 0;
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
-  // Returns whether `ref` holds this key in the namespace's current version, and if so whether its
-  // disk is online.
+  // Returns whether the block at `ref` has this key and has not been invalidated by a namespace
+  // clear. The result also says whether the block's disk is online.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
   // Works like find(), but may omit the record's checksums.
@@ -92,11 +94,12 @@ class Tier {
   // Shields a block from eviction for a short time, because a put has just referred to it.
   virtual void protect(TierRef) {}
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
-  // Returns whether a block chosen for eviction should still be evicted. An access in the meantime
-  // may have spared it.
+  // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
+  // the block has been accessed since it was chosen.
   virtual bool evicts(TierRef) const { return true; }
-  // Erases a block and returns its length, or 0 if it was absent. `persisted` means that the
-  // erasure needs no journal entry to survive a restart.
+  // Erases a block and returns its length, or 0 if the block was not stored. Set the `persisted`
+  // flag if the erasure needs no journal entry of its own, as after an eviction or a namespace
+  // clear.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.
@@ -112,8 +115,8 @@ class Tier {
   // ---- for a tier that outlives a restart
   // Returns a nonzero id for each of the tier's disks.
   virtual std::vector<uint64_t> ids() const { return {}; }
-  // Each disk records which runs of the node have used it, so that the masters can recognise an
-  // outdated copy of a disk (values/disk_history.h).
+  // Records on each disk that a new node process has started using it. From this history the
+  // masters can recognise a disk with outdated contents (values/disk_history.h).
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
@@ -123,9 +126,9 @@ class Tier {
   virtual void persist(const Namespace&, Change) {}
   // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // Brings the tier online. In a cluster a tier starts offline, because its blocks may have been
-  // removed while the node was down. After this call, the tier reports its blocks to the change log
-  // and restores their pins in the background.
+  // Brings the tier online, after which it reports its blocks and restores their pins in the
+  // background. In a cluster a tier starts offline, because clients may have removed some of its
+  // blocks while the node was down.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };
