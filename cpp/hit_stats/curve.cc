@@ -11,19 +11,21 @@ namespace {
 constexpr std::chrono::milliseconds kStep{250};
 constexpr Nanos kDelay = 500 * kMillisecond, kSharedDelay = 1'500 * kMillisecond;
 constexpr Nanos kWishTtl = 10'000 * kMillisecond;
-// An engine is expected to store a missed block within this time after the match.
+// After a prefix match misses a block, the engine is expected to store the block within this time.
 constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 // The sampling rate must have been stable for this long before it is raised again.
 constexpr Nanos kCalm = 600'000 * kMillisecond;
 // The weight of past matches decays exponentially with this time constant.
 constexpr double kFadeNanos = 6 * 3600e9;
-// A match is ignored if its sampled keys exceed four times the expected number by this margin.
+// A prefix match is ignored as an outlier if it has more than 4 * expected + kUnlikely sampled
+// keys.
 constexpr size_t kUnlikely = 24;
 // The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// Returns the key's id in the shadow caches. The id starts with the key's sampling hash, so that
-// entries can be filtered by id when the sampling rate drops.
+// Returns the id under which the simulated caches store a key. The id's high bits are the hash that
+// decides whether a key is sampled. When the sampling rate drops, the id alone therefore shows
+// which entries to remove.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -62,7 +64,7 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
 }
 
 void Curve::enqueue(wire::SampledMatch match) {
-  // A full queue drops the match, and the next step() lowers the sampling rate.
+  // If the queue is full, drop this sample. The next step() then lowers the sampling rate.
   if (stopped_ || num_waiting_ >= wire::kSamplesMax) return;
   try {
     if (!thread_.joinable()) thread_ = std::thread([this] { run(); });
@@ -166,13 +168,15 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   measure(size);
   choose_shift(held, overloaded, now);
   const unsigned shift = shift_.load();
-  // A higher sampling rate needs a restart, because all newly sampled keys would count as misses.
+  // If the sampling rate has risen, restart the simulation. The simulated caches have never seen
+  // the newly sampled keys, and would count them all as misses.
   if (shift < before) restart(size, policy, now);
   const double sampled = capacity_ > 0 ? std::ldexp(capacity_, -static_cast<int>(shift)) : kHeldMax;
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // The size cap only applies to a store that is far from full, where no shadow cache evicts.
+    // The cap of 4 * kHeldMax is reached only while the store is far from full. The simulated
+    // caches evict nothing at that stage, so the cap does not change the result.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
   // Under overload, replay the queued matches now instead of waiting for other masters' samples.
@@ -193,8 +197,9 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Adds a key that arrived late from another master to the block counts taken since its match. In a
-// store that turns over within seconds, such keys are a large share of the sample.
+// Corrects the recent estimates of the store's block count for a sampled key that another master
+// reported late. The key is added to every estimate that was taken while its block was stored. This
+// matters if blocks are evicted within seconds, because much of the sample then arrives late.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -226,8 +231,9 @@ size_t Curve::count_held(Nanos now) {
   return held;
 }
 
-// Estimates the store's capacity in blocks from the sample. The count is scaled up if the store is
-// not full, and also while the store still holds blocks from before sampling began.
+// Estimates how many blocks the store can hold, from the number of sampled keys that it holds now.
+// The estimate is scaled up to account for free space, and for blocks that were stored before
+// sampling began.
 void Curve::measure(const Holdings::Size& size) {
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   const auto used = static_cast<double>(size.used_bytes);
@@ -280,12 +286,13 @@ void Curve::replay(const wire::SampledMatch& match) {
   }
 }
 
-// Shifts the curve along the capacity axis towards the measured hit ratio. A real store behaves
-// like a slightly smaller cache, because its nodes' evictions leave gaps in chains. The shift is at
-// most a fifth of the capacity, since a larger difference has other causes.
+// Shifts the simulated curve along the capacity axis to fit the measured hit ratio. A real store
+// acts like a slightly smaller cache, because evicting a block in the middle of a prompt makes the
+// later blocks useless. The shift is capped at a fifth of the capacity, since a larger error has
+// other causes.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // The shift is a fraction of the distance between two points of the curve.
+  // The curve is shifted by at most this fraction of the distance between two adjacent points.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -307,7 +314,8 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   const auto passed = static_cast<double>(now - std::exchange(faded_, now));
   const double keep = std::exp(-passed / kFadeNanos);
   window_ = window_ * keep + kFadeNanos * (1 - keep);
-  // The thread sleeps while no sample waits, so a long step is a pause in the traffic.
+  // This thread runs only while samples are queued, so a long gap since the last call means that
+  // there was no traffic. Count such a gap as idle time.
   const auto gap_max = static_cast<double>(std::max(kDelay, timing.master.recent_period / 30));
   idle_ = idle_ * keep + std::max(0.0, kFadeNanos * (1 - keep) - gap_max);
   wire::LiveCurve curve{size.dram_bytes,

@@ -73,16 +73,16 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
-  // One in 2^shift_ keys is sampled. wish_ is the shift that this process needs, and shift_ is the
-  // largest that any master needs.
+  // One in 2^shift_ keys is sampled. wish_ is the exponent that this process would choose on its
+  // own. All masters must sample the same keys, so shift_ is the largest wish_ of any master.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // The blocks requested and missed since the last sampled match accumulate here.
+  // These count the blocks requested and missed since the last prefix match that had a sampled key.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
-  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // Both counts are in keys.
+  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These queue lengths count keys, not matches.
   // wished_until_[s] is the time at which another master's request for sampling shift s expires.
   std::array<Nanos, kShiftMax + 1> wished_until_{};
   wire::LiveCurve published_;
@@ -92,12 +92,13 @@ class Curve {
 
   // Only the background thread uses the fields below.
   std::multimap<Nanos, wire::SampledMatch> waiting_;
-  // seen_ has the sampled keys that the store holds or may soon be given.
+  // seen_ has the sampled keys that are stored, or that were just missed and may be stored soon.
   std::unordered_map<uint64_t, Seen> seen_;
-  std::deque<Count> counts_;  // counts_ spans the replay delay, oldest entry first.
+  // counts_ holds the recent estimates of the store's block count, oldest first.
+  std::deque<Count> counts_;
   std::vector<std::unique_ptr<Shadow>> shadows_;
   PolicyKind policy_ = PolicyKind::kLru;
-  // The store's capacity is measured in matched blocks, and is zero until known.
+  // capacity_ is the estimated number of prompt blocks that fit in the store, or zero if unknown.
   double capacity_ = 0;
   // These sums decay exponentially, at the same rate as the shadow caches' miss counts.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;

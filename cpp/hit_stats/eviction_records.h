@@ -28,8 +28,8 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Returns the time since which no record has been lost. With `sampled`, the answer is for the
-  // sampled keys, whose records are kept longer.
+  // Returns the time from which the eviction records are complete. If `sampled` is true, only the
+  // sampled keys are considered, whose records are kept longer.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }

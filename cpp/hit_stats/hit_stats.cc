@@ -24,7 +24,8 @@ wire::RecentHitStats counts_of(const HitStats::Space& space) {
 }
 
 wire::MatchCount blocks_of(const HitStats::Space& space) {
-  // The hits are raised last and read first, so they never exceed the requests.
+  // Writers increment match_requested before match_hits. Reading in the opposite order ensures that
+  // the result never has more hits than requests.
   const uint64_t hits = space.match_hits.load();
   return {space.digest, space.match_requested.load(), hits};
 }
@@ -38,7 +39,7 @@ wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
              all.prompt_tokens.loaded - then.prompt_tokens.loaded,
              all.prompt_tokens.computed - then.prompt_tokens.computed},
             all.matched - then.matched,
-            // `found` can shrink, because a client may report later that it could not read a hit.
+            // The hit count can decrease, because failed reads are subtracted from it later.
             all.found - std::min(all.found, then.found)};
   }
   return {};
@@ -76,7 +77,8 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   });
 }
 
-// The total over dropped namespaces is kept in tokens, because their block sizes differ.
+// Adds the counters of an expired namespace to one total for all expired namespaces. That total
+// counts tokens instead of blocks, because namespaces differ in block size.
 void HitStats::add_to_ended(const Space& space) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   const wire::MatchCount blocks = blocks_of(space);
@@ -147,8 +149,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // Cap the unread blocks at the hits counted here, since another master may have answered the
-  // match.
+  // The client reports hits that it then failed to read. Another master may have counted those
+  // hits, so cap the failures at the number of hits counted here.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -177,9 +179,9 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
-// A chain is stored front to back, so the missing keys that were once stored form a prefix of
-// `missing`. All of them get the first key's cause, even those that are still stored, because a
-// prefix match stops at the first gap.
+// A prompt's blocks are stored in order, so `missing` starts with keys that were once stored and
+// ends with keys that never were. A prefix match stops at the first gap, so all keys of the first
+// kind are attributed to the same cause as missing[0], even if they are still stored.
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -187,8 +189,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // Fall back on a sampled key's eviction record only if it is so old that the records of the
-  // neighbouring keys may have been overwritten.
+  // Sampled keys keep their eviction records longer than other keys. Such a record may stand in for
+  // those of the neighbouring keys, but only if it is so old that theirs may have been overwritten.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -207,8 +209,9 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Past the exact records, estimate how far the chain was stored: follow the sampled keys, and
-  // stop halfway to the first one that has no old record.
+  // Later keys may have been stored too, but so long ago that only the sampled keys still have
+  // eviction records. Assume that the stored prefix ended halfway between the last sampled key with
+  // such a record and the first one without.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -14,7 +14,7 @@ namespace kvstore {
 class HitStats {
  public:
   using Keys = std::span<const BlockKey>;
-  // Set `of_master` in a master, where other masters may answer some of the cluster's matches.
+  // Pass true for `of_master` in a master, so that it shares sampled keys with the other masters.
   HitStats(const Holdings& holdings, EvictionRecords& eviction_records, bool of_master)
       : curve(holdings, eviction_records, of_master),
         holdings_(holdings),
@@ -34,12 +34,14 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    // These are the blocks asked for and found by matches alone, without the adapters' look-ups.
+    // These count the blocks requested and found by prefix matches. They exclude the lookups that
+    // engine adapters count themselves and report later.
     std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
     wire::Label label;
-    std::string record;  // The first client to describe the namespace sets its record.
+    // `record` is the namespace's description, from the first client that sent one.
+    std::string record;
     wire::UnreadBlocks unread{};
     wire::PromptTokens prompt_tokens;
     // A mark is a snapshot of the counters, used to compute recent statistics. The oldest is first.
@@ -58,8 +60,9 @@ class HitStats {
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
   // Returns how long the statistics have been collected.
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
-  // Explains why the first key is missing. With `named_only`, only records tied to this namespace
-  // are used. That excludes the blocks of lost nodes, whose namespaces a master does not know.
+  // Explains why the first key is missing. If `named_only` is true, eviction records without a
+  // namespace are ignored. A master creates such records for the blocks of a lost node, because its
+  // index does not store namespaces.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
   // Adds an eviction record for a key whose namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
@@ -81,7 +84,8 @@ class HitStats {
   // Takes a snapshot of the counters if one is due. Call it before changing them.
   void mark(Space& space, Nanos now);
   void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
-  // Counts a lookup, and returns how many of its misses are stored but unreachable for the client.
+  // Counts a lookup that a client has reported. Returns the number of blocks that the client missed
+  // only because it could not reach their node.
   size_t count_lookup(Space& space, Keys keys, size_t hits, bool cut_off, Nanos now);
   std::optional<EvictionRecords::Known> find(const Space& space, const BlockKey& key,
                                              bool named_only) const;

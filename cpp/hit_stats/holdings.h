@@ -23,7 +23,8 @@ class Holdings {
   virtual Size size() const = 0;
   virtual bool holds(const BlockKey& key, uint64_t seed) const = 0;
   virtual size_t count_on_disk(std::span<const BlockKey> keys, uint64_t seed) const = 0;
-  // Returns true if some shard of the block is stored only on nodes that are silent or gone.
+  // Returns true if the block, or any tensor-parallel shard of it, is stored only on nodes that
+  // have stopped reporting or left the cluster.
   virtual bool is_away(const BlockKey&) const { return false; }
 };
 

@@ -1,5 +1,5 @@
-// Recorder buffers the prefix matches of a node or master until the tools that are recording a
-// trace fetch them.
+// Recorder supports trace recording. It buffers the prefix matches that a node or master answers,
+// until the recording tool fetches them.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
@@ -60,7 +60,7 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // The fixed fields of a recorded match take as much space as this many block hashes.
+  // This is the fixed overhead of one recorded prefix match, in units of one block hash.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

@@ -20,8 +20,9 @@ namespace kvstore {
 
 class Calls {
  public:
-  // A tool's request and its answer are JSON strings. For a client's clear, the request is the
-  // minimum new namespace version, and the answer is the stored version, or 0 on failure.
+  // A Value is a request or its answer. Admin tools use JSON strings for both. A client that clears
+  // a namespace uses integers: it sends the lowest acceptable new version, and receives the version
+  // that was stored, or 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;

@@ -1,5 +1,6 @@
-// ClientComplaints collects the unreachable nodes and failed removals that clients have recently
-// reported. The master only shows them to operators, and bases no decision on them.
+// ClientComplaints collects the problems that clients have recently reported: nodes that they
+// cannot reach, and block removals that failed. The master only shows these to operators, and bases
+// no decision on them.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
@@ -13,7 +14,7 @@ namespace kvstore {
 
 class ClientComplaints {
  public:
-  // REQUIRES: `said` lists only current members, which bounds the memory used here.
+  // REQUIRES: the complaints name only nodes that are in the cluster, which bounds memory use.
   void add(const wire::Complaints& said, Nanos now) {
     const std::lock_guard lock(mutex_);
     note(&unreachable_, said.unreachable, now);
@@ -24,8 +25,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Drops the reports that a node is unreachable once the master has lost contact with it too,
-  // since the clients' network is then not at fault.
+  // Called when the master itself loses contact with a node. Drops the clients' complaints that the
+  // node is unreachable, since the fault then lies with the node and not with their network.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);
@@ -35,7 +36,7 @@ class ClientComplaints {
     return {lasting(unreachable_, timing.master.unreachable_after, now), lasting(blocking_, 0, now),
             now < failing_until_ ? failed_lately_ : 0};
   }
-  // Returns the total number of failed removals since the master started.
+  // Returns how many failed block removals clients have reported since the master started.
   uint64_t failed_removals() const {
     const std::lock_guard lock(mutex_);
     return failed_;

@@ -13,7 +13,8 @@ using wire::CopyReason;
 
 // These limits bound the unfinished copy orders that have the same source node.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-// This limit bounds the copies queued per node for client requests and recently used blocks.
+// This limits a node's queue of blocks to copy. It applies to the copies that are triggered by a
+// client's request or by an access to an under-replicated block.
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // One tick() rechecks at most this many under-replicated blocks.
 constexpr size_t kRecheckKeys = 16384;
@@ -26,7 +27,7 @@ void scan_soon(Member& member, bool repairs) {
   member.copies.repair_due |= repairs;
 }
 
-// Makes a drain reconsider all of the node's blocks, even those that its current pass has covered.
+// Restarts a node's drain from the beginning, so that blocks already handled are checked again.
 void drain_again(Member& member) {
   MemberCopies& copies = member.copies;
   copies.scan.began = copies.drain.covered_until = MemberCopies::Drain().covered_until;
@@ -64,14 +65,16 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
   MemberCopies& copies = member.copies;
   if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
   if (event == kRejoined && std::exchange(copies.scan, {}).pass != Pass::kNone)
-    scan_soon(member, true);  // The node dropped its replica scan when it reconnected.
+    // A node abandons its running replica scan when it reconnects, so schedule a new one.
+    scan_soon(member, true);
   if (event == kBack) on_destination(member);
   if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// Schedules replica scans after a node is lost. After a completed drain, `repairs` is false and the
-// scans only count, because a repair would copy the old blocks that the drain chose to skip.
+// Schedules replica scans after a node has left or failed. If the node was fully drained first,
+// `repairs` is false, and the scans count under-replicated blocks without copying them. The drain
+// skipped those blocks on purpose, because they are too old to be worth a copy.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -80,9 +83,10 @@ void CopyScheduler::on_loss(bool repairs) {
   }
 }
 
-// Schedules scans when `member` becomes able to receive copies. Only these nodes need one: the
-// member itself, nodes with under-replicated blocks, and nodes before wire version 4, which do not
-// report block accesses.
+// Called when `member` becomes able to receive replicas. Schedules a replica scan on `member`
+// itself, on the nodes known to have under-replicated blocks, and on nodes older than wire version
+// 4. Those old nodes do not report block accesses, so only a scan finds their under-replicated
+// blocks.
 void CopyScheduler::on_destination(Member& member) {
   for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
@@ -95,8 +99,8 @@ void CopyScheduler::on_destination(Member& member) {
   }
 }
 
-// A warm restart alone triggers no repair, since in a full cluster the repair would recreate
-// replicas that were evicted for their age.
+// A warm restart does not by itself trigger re-replication. In a full cluster, re-replication would
+// only bring back old replicas that were evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
@@ -202,7 +206,7 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   }
 }
 
-// Adds the replica scan and the orders that the node is to work on next.
+// Adds the node's next tasks to `instructions`: its replica scan and its new copy orders.
 void CopyScheduler::add_next_work(Member& member, bool may_order,
                                   wire::CopyInstructions* instructions) {
   const MemberCopies& copies = member.copies;
@@ -228,7 +232,8 @@ wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDe
   instructions.orders = member.orders.unsent;
   std::erase_if(instructions.orders,
                 [](const auto& order) { return order.reason != CopyReason::kRequest; });
-  // Nodes report the results of orders only to the leader, so a standby stops tracking its own.
+  // A standby master never learns how its copy orders ended, because nodes report results only to
+  // the leader. It therefore stops tracking the orders as soon as it sends them.
   if (member.orders.keys_in > 0) orders_.fail_all_to(member);
   member.copies.queue = {};
   return instructions;
@@ -241,8 +246,9 @@ wire::CopyInstructions CopyScheduler::take_instructions(Member& member) const {
   return instructions;
 }
 
-// Records that a drain has started or ended. Stopping an already drained node starts a second
-// drain, which takes over `covered_until` so as not to copy the same blocks again.
+// Records that a node has started or stopped draining. A node drains again at shutdown even if an
+// operator has already drained it. The second drain inherits the first one's progress
+// (`covered_until`), so that it does not copy the same blocks again.
 void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   MemberCopies& copies = member.copies;
   const bool is_first = !std::exchange(copies.known, true);
@@ -260,8 +266,9 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   orders_.fail_all_to(member);
 }
 
-// Forwards block accesses to the other replicas' nodes, and queues copies for missing replicas.
-// Puts are not forwarded: the other replicas are equally new, and would count the put as a reuse.
+// Handles the block accesses that a node has reported. Each access is forwarded to the other nodes
+// that hold the block, and a copy is queued if the block has too few replicas. Puts are not
+// forwarded, because the other nodes have just stored the block too and would count it as reused.
 void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                               std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
@@ -282,7 +289,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // The queue limit leaves extra room for the under-replicated blocks that a scan has queued.
+  // Replica scans add under-replicated blocks to the same queue, so raise the limit by their
+  // number.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -292,8 +300,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
 
 // ---- under-replicated blocks --------------------------------------------------------------------
 
-// Counts the block if it is under-replicated, and returns whether `member` should be the source of
-// its copies. Blocks on a draining node are left to that node's drain.
+// Records the block if it is under-replicated, and returns whether it should be copied from
+// `member`. If a draining node holds the block, only that node's drain copies it.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
@@ -322,7 +330,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      // The block was queued at its previous owner, so the new owner needs a scan to find it.
+      // Another node is now responsible for copying this block. The block is not in that node's
+      // queue yet, so schedule a replica scan to find it.
       scan_soon(**next, true);
   }
 }
@@ -346,7 +355,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   const auto reaches = [&](const Member& other) {
     return source.state.route != wire::Route::kOwnHost || other.host == source.host;
   };
-  // The failure count reseeds the choice of destinations, in case two nodes cannot connect.
+  // A copy may have failed because the destination cannot reach the source node. Seeding the
+  // chooser with the failure count makes the retry pick other destinations.
   DestinationChooser chooser(members_.table(), queue.num_failures);
   const std::vector<UnderReplicatedBlock> some(
       queue.blocks.begin(),

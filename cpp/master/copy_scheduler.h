@@ -10,9 +10,10 @@
 //      too old for any node to retain, no copy is ordered.
 //   4. C pulls K from A, and reports first the block and then the finished order.
 //
-// A block counts as under-replicated until it has all its replicas or is gone. Eviction alone
-// starts no copy. A drain counts its blocks, copies each once, and counts again; later rounds copy
-// only newer blocks. All state is soft: a new leader scans every node.
+// A block stays listed as under-replicated until it has all its replicas or is gone. Evicting a
+// replica does not trigger a copy. A drain alternates between counting the node's remaining blocks
+// and copying those that it has not handled yet. Nothing is persisted: a new leader scans every
+// node.
 //
 // Callers must hold Members::lock(), and each call examines a bounded number of blocks. The class
 // has no clock, socket or thread: callers pass `now`.
@@ -25,8 +26,8 @@ namespace kvstore {
 
 class CopyScheduler {
  public:
-  // A block that is hot across the cluster is spread to at most this many nodes. Copies to the host
-  // of one frequent reader are exempt from the limit.
+  // A block that many hosts read often is replicated to at most this many nodes. A host that reads
+  // the block often enough on its own may get a local replica beyond this limit.
   static constexpr size_t kSpreadReplicasMax = 8;
 
   CopyScheduler(Index& index, const Members& members) : index_(index), members_(members) {}
@@ -34,9 +35,9 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // Tracks a node's warm restart. Until the node returns or times out, its blocks are hidden in the
-  // index but still count as replicas; this class then removes them from the index. `id` is the
-  // node's disk_id. Call this before exchange() or observe().
+  // Tracks a node's warm restart. While the node is down, lookups do not see its blocks, but the
+  // blocks still count as replicas. The old index entries are removed when the node returns or
+  // times out. `id` is the node's disk_id. Call this before exchange() or observe().
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
   void give_up_restart(const Member& member);
   bool any_restarts() const { return !away_.empty(); }
@@ -63,12 +64,14 @@ class CopyScheduler {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
-    // needs_repair is set if a repair must run when the node returns, even with all its blocks.
+    // If set, re-replication must run when the node returns, even if the node has lost no blocks.
     bool needs_repair = false;
   };
   struct Replicas {
-    Nodes holders;     // Nodes that have the block in DRAM come first.
-    size_t count = 0;  // The count includes restarting nodes, but not lost or draining ones.
+    Nodes holders;  // Nodes that have the block in DRAM come first.
+    // This counts the replicas, including those on restarting nodes but not on lost or draining
+    // ones.
+    size_t count = 0;
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
   };
   struct Counted {

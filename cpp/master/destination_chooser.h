@@ -10,16 +10,18 @@ namespace kvstore {
 
 inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 
-// Chooses destinations for a sequence of blocks. Each chunk of consecutive blocks goes to the same
-// nodes, so that chains stay together.
+// Chooses the nodes to which a sequence of blocks is copied. Consecutive blocks go to the same
+// nodes in chunks, so that a prompt's blocks stay together.
 class DestinationChooser {
  public:
   using Nodes = std::vector<Member*>;
-  // With `once`, the nodes are ranked once for all blocks instead of once per chunk.
+  // If `once` is true, all blocks use the same ranking of nodes. Otherwise each chunk gets a new
+  // one.
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
-  // Returns the best destination, or null if no eligible node would retain a block of this age.
+  // Returns the best node to copy the block to. Returns null if no node is eligible, or if the
+  // block is so old that every eligible node would evict it first.
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
@@ -52,8 +54,9 @@ class DestinationChooser {
  private:
   static constexpr size_t kChunkKeys = 256;
   static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
-  // Returns the bytes that a node can receive without evicting. An eighth of its free space is
-  // deducted, because slots are rounded up and the node's reserve grows with its blocks.
+  // Returns how many bytes a node can receive without evicting. Only 7/8 of its free space counts,
+  // because allocations are rounded up, and because a node keeps more space in reserve as it stores
+  // more blocks.
   static uint64_t room_of(const Member& peer) {
     const uint64_t room = peer.state.load.free_bytes / 8 * 7;
     return room - std::min(room, peer.orders.bytes_in);
@@ -79,7 +82,7 @@ class DestinationChooser {
   }
 
   const MemberTable& all_;
-  // The salt makes a retry pick other nodes, in case two nodes cannot connect.
+  // The salt seeds the ranking of nodes, so that the retry of a failed copy picks other nodes.
   const uint64_t salt_;
   const bool once_;
   Nodes order_;

@@ -5,11 +5,12 @@
 namespace kvstore {
 namespace {
 
-// One exchange() spends this work budget on queued matches, and the same again on choosing victims.
+// This budget bounds the work of one exchange() call. It applies separately to processing the
+// queued prefix matches and to choosing the blocks to evict.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
-// The eviction plan treats a tenant as being at its quota once usage reaches the fraction kAtQuota,
-// and until usage falls below kBelowQuota.
+// These thresholds are fractions of a tenant's quota, and provide hysteresis. A tenant counts as
+// full once its usage reaches kAtQuota, and stays so until its usage falls below kBelowQuota.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
 void count_coming(MemberHints& node) {
@@ -33,7 +34,7 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
 
 }  // namespace
 
-// Prompt::whole is filled in only because leaders before wire version 4 read it.
+// The field Prompt::whole is set only for compatibility with leaders older than wire version 4.
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   std::vector<wire::Prompt> prompts = prompts_.take_all();
   for (wire::Prompt& prompt : prompts)
@@ -79,8 +80,8 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
   return tenants_.try_emplace(name, static_cast<Plan::Tenant>(tenants_.size() + 1)).first->second;
 }
 
-// Marks the tenants that have reached their quota in the lowest tier. The eviction plan makes room
-// for such a tenant's new blocks by evicting its own.
+// Marks the tenants that have reached their SSD quota, or their DRAM quota if there is no SSD tier.
+// When such a tenant stores new blocks, the eviction plan evicts other blocks of the same tenant.
 void EvictionPlanner::follow_quotas() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {

@@ -2,11 +2,11 @@
 // prompt, so the leading master computes the eviction plan (policy/plan.h) from the prefix matches,
 // and sends eviction hints in its replies to the nodes' reports.
 //
-// A node evicts its evict-first blocks only when it needs the space, and placement sends puts to
-// nodes that have such blocks (eviction/planned_order.h).
+// A hint can mark a block as "evict first", but the node keeps that block until it needs the space.
+// New puts are therefore steered to the nodes that have marked blocks (eviction/planned_order.h).
 //
-// All methods are thread-safe. A match only queues its keys, and each exchange() does a bounded
-// amount of the work. The class reads no clock: callers pass `now`.
+// All methods are thread-safe. A prefix match only queues its keys, and each exchange() call
+// processes a bounded part of that queue. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include "eviction/prompts.h"

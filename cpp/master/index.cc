@@ -10,9 +10,10 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kAbsent = UINT32_MAX;
-// The minimum table capacity spares a new index frequent resizes.
+// Hash tables have at least this capacity, to avoid frequent resizes while the index is small.
 constexpr uint32_t kCapacityMin = 128;
-// Each stage of the prefetch pipeline (table, entry, use) runs this many keys ahead of the next.
+// This is the prefetch distance in keys. A key's hash table is prefetched 2 * kAhead keys before
+// the key is used, and its entry kAhead keys before.
 constexpr size_t kAhead = 12;
 
 // sweep() releases the table's mutex after this many entries.
@@ -22,8 +23,9 @@ constexpr std::chrono::microseconds kSweepPause{20};
 // A table is at most 4/5 full, and 2/3 full after a resize, so an entry costs 61 to 74 bytes.
 bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4; }
 
-// Returns the shard encoded in the key's last bytes. An application-defined key may have no valid
-// shard there; it then gets {0, 0} and an index entry of its own.
+// Returns the tensor-parallel rank and world size that are encoded in the key's last bytes. An
+// application-defined key may have arbitrary bytes there. If they are invalid, the result is {0,
+// 0}, and the key shares its index entry with no other key.
 Shard shard_of(const BlockKey& key) {
   const Shard shard{rank_of(key), world_size_of(key)};
   return shard.rank < shard.world_size && shard.world_size <= kGroupedRanksMax ? shard
@@ -267,7 +269,9 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns the replica's incarnation, or null if it has ended or (unless `hidden_too`) is hidden.
+// Returns null if lookups must ignore the replica, and otherwise the state of its incarnation (see
+// index.h). Stale replicas are always ignored. Those on a restarting node are ignored unless
+// `hidden_too` is set.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -361,7 +365,9 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    std::optional<NodeNumber> last;  // Remembering the last accepted node avoids repeated searches.
+    // `last` caches the previous replica's node, to skip both list searches below if the node
+    // repeats.
+    std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
       if (of == nullptr) continue;
@@ -411,8 +417,8 @@ std::vector<NodeRun> Index::match(std::span<const BlockKey> keys) const {
 
 // ---- maintenance --------------------------------------------------------------------------------
 
-// Removes an entry's stale replicas, and returns whether there were any. If so, the entry may have
-// been erased, and another one shifted into position `at`.
+// Removes the stale replicas from the entry at position `at`, and returns whether there were any.
+// An entry that becomes empty is erased, so a different entry may be at that position afterwards.
 bool Index::drop_dead(Table& table, uint32_t at) {
   Entry& entry = table.entries[at];
   const auto is_dead = [&](const ShardReplica& one) { return !live(one.incarnation); };
@@ -432,8 +438,8 @@ bool Index::drop_dead(Table& table, uint32_t at) {
   return any;
 }
 
-// Entries can move past the sweep while the lock is released, so passes repeat until one finds
-// nothing to remove.
+// While the sweep has released the lock, another thread can move an entry into the part of the
+// table that is already swept. The sweep therefore repeats until it finds nothing to remove.
 bool Index::sweep() {
   if (swept_ == 0 && !may_have_dead_.exchange(false)) return true;
   Table& table = tables_[swept_];

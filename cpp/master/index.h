@@ -47,7 +47,8 @@ struct Holders {
 };
 
 struct IndexUsage {
-  // Each shard counts as a key, including stale ones that sweep() has not removed yet.
+  // `keys` counts each tensor-parallel shard of a block separately. It includes the stale keys that
+  // sweep() has not removed yet.
   uint64_t keys = 0;
   uint64_t blocks = 0;
   uint64_t bytes = 0;
@@ -65,7 +66,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Starts a new incarnation for a stripe of the node. Returns kNone if the ids are exhausted.
+  // Starts a new sync of one partition of the node's block table. Returns the id (incarnation) with
+  // which to tag the synced replicas, or kNone if the ids are exhausted.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
@@ -75,28 +77,33 @@ class Index {
     BlockEvent block;
     Incarnation incarnation = kNone;
   };
-  // Applies events, which must be in chronological order. Events of ended incarnations are ignored.
+  // Applies block events, which must be in chronological order. An event is ignored if end() or
+  // strike_off() has already invalidated its incarnation id.
   void apply(std::span<const Event> events);
 
-  // Returns the holders of each key, in order. With `run`, it stops at the first missing key.
+  // Returns the nodes that hold each key, in order. If `run` is true, the result ends before the
+  // first key that no node holds.
   std::vector<Holders> locate(std::span<const BlockKey> keys, bool run) const;
   std::vector<Holders> locate_with_hidden(std::span<const BlockKey> keys) const;
   // Calls `visit` with the holders of each key, in order, until `visit` returns false.
   void for_holders(std::span<const BlockKey> keys,
                    const std::function<bool(const Holders&)>& visit) const;
   struct WritersWanted {
-    std::span<const uint16_t> sizes;  // REQUIRES: no size exceeds kGroupedRanksMax.
+    // These are the tensor-parallel sizes to try. REQUIRES: none exceeds kGroupedRanksMax.
+    std::span<const uint16_t> sizes;
     std::span<const NodeNumber> without;
     bool run = false;
   };
-  // Sets writers[i] to the first tensor-parallel size in `wanted.sizes` for which all shards of
-  // keys[i] are stored, or to 0, and adds their nodes to `holders`. Nodes in `wanted.without` are
-  // ignored. With `wanted.run`, it stops at the first 0.
+  // Finds the tensor-parallel size with which each block was stored. writers[i] is set to the first
+  // of `wanted.sizes` for which keys[i] has all its shards, or else to 0. The nodes with those
+  // shards are added to `holders`. The search ignores the nodes in `wanted.without`, and stops at
+  // the first miss if `wanted.run` is true.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
   // Returns true if the key is still indexed, but all its replicas are stale or hidden.
   bool is_lost(const BlockKey& key) const;
-  // Returns the length of the prefix on each node that holds the first key, longest first.
+  // Returns how many leading keys each node holds, longest prefix first. Nodes that lack the first
+  // key are left out.
   std::vector<NodeRun> match(std::span<const BlockKey> keys) const;
 
   // To enumerate the index, call list() for each table number below kTables.
@@ -110,7 +117,8 @@ class Index {
 
  private:
   struct Entry {
-    // A shard's key is normalised to rank 0 of 1, so that all shards share the entry.
+    // The key's rank is normalised to 0 and its world size to 1, so that all tensor-parallel shards
+    // of a block share this entry.
     BlockKey key;
     ShardList replicas;
   };
@@ -169,7 +177,7 @@ class Index {
   std::mutex incarnations_mutex_;  // This mutex guards the next two fields.
   Incarnation num_incarnations_ = 0;
   std::unordered_map<NodeNumber, std::vector<Incarnation>> incarnations_of_;
-  // Incarnation states are allocated in arrays that never move, so readers need no lock.
+  // The IncarnationState objects live in arrays that never move, so readers need no lock.
   const std::unique_ptr<std::atomic<IncarnationState*>[]> incarnations_;
 };
 

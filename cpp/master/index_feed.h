@@ -1,10 +1,11 @@
 // IndexFeed applies the nodes' reports to the index, and forwards the changes to subscribers
 // (follower.h). All methods are thread-safe.
 //
-// A stripe (partition) of a node's table is resynced without a gap in lookups:
-//   1. A delta with `begins` starts a new incarnation (index.h) beside the current one.
-//   2. Further deltas fill the new incarnation, while lookups see both.
-//   3. A delta with `ends` ends the old incarnation.
+// A node can resend a stripe (partition) of its block table without causing misses:
+//   1. A delta with the `begins` flag starts a new set of index entries beside the old set.
+//   2. Further deltas fill the new set, while lookups see both.
+//   3. A delta with the `ends` flag discards the old set.
+// index.h calls each set an incarnation.
 #pragma once
 
 #include "master/follower.h"
@@ -26,11 +27,12 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // Applies all deltas of a report in one batch, so that the index can prefetch. `join` is the
-  // sequence number of the connection's join; deltas from a superseded connection are refused.
+  // Applies all changes in a node's report as one batch, so that the index can prefetch. `join`
+  // identifies the connection that carried the report. If the node has reconnected since, the
+  // report is refused.
   // REQUIRES: each `stripe` is below kStripes, and no stripe begins twice.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
-  // Hides a restarting member's blocks. CopyScheduler removes them from the index later.
+  // Hides a restarting node's blocks from lookups. CopyScheduler removes them from the index later.
   void hide(Member& member);
   void end(Member& member);  // Removes the member's blocks from the index.
   // Subscribes to all later index changes. Dropping the result ends the subscription.

@@ -38,8 +38,9 @@ class Leadership {
   // Returns true if the master stores its state in a file or in etcd.
   bool has_state() const { return has_state_.load(); }
 
-  // Records that the process is running. After a long gap between two calls the master has missed
-  // reports, so settled() is false until the nodes have had time to rejoin.
+  // Call this periodically, so that a frozen process is detected. A long gap between two calls
+  // means that the master has missed node reports. settled() then returns false until the nodes
+  // have had time to rejoin.
   void note_awake(Nanos now) {
     if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
     awake_until_.store(later(now, timing.master.master_asleep));
@@ -48,7 +49,8 @@ class Leadership {
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
-  // Returns true if all nodes have had time to join, and this master is neither stalled nor behind.
+  // Returns true if all nodes have had time to join, this process has not been frozen, and no other
+  // master reaches more nodes.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();
   }

@@ -21,7 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  // The under-replicated blocks of a silent node are counted at their other holders instead.
+  // When a node stops reporting, the other nodes that hold its under-replicated blocks take over
+  // counting them. Reset its own count, so that those blocks are not counted twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
@@ -36,7 +37,7 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
   const auto lock = members_.lock();
   Joined joined;
   Member* const member = registry.join(join, now, &joined.reply);
-  // A refusal cannot be encoded before wire version 5, so an older node gets no reply.
+  // Nodes older than wire version 5 cannot decode a refusal to join, so they get no reply at all.
   if (member == nullptr) {
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
@@ -64,8 +65,8 @@ void Master::forget(NodeNumber number) {
   registry.forget(*member);
 }
 
-// Only the leader expires members that have a stored record, because a standby that hears nothing
-// from a node may itself be cut off.
+// Only the leader may expire a node that is in the persisted membership. If a standby master hears
+// nothing from a node, the standby itself may be the one that is cut off.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   std::vector<wire::ClusterNode> struck_off;
   auto lock = members_.lock();
@@ -79,7 +80,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   }
   registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
-  // Idle namespaces expire only if all nodes report usage. gRPC and wire version 1 nodes do not.
+  // Expire idle namespaces only if every node reports its usage per namespace. Nodes that use gRPC
+  // or wire version 1 do not report it.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
@@ -136,8 +138,8 @@ void Master::note_complaints(wire::Complaints said, Nanos now) {
   complaints.add(said, now);
 }
 
-// If no stored membership was found, the node list is incomplete until running nodes have had time
-// to join.
+// A master that found no persisted node list cannot know which nodes exist. It reports its list as
+// incomplete until all running nodes have had time to join.
 void Master::describe_membership(const std::string& digest, wire::Located* located,
                                  Nanos now) const {
   const auto lock = members_.lock();
@@ -196,8 +198,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  // Read the leadership state first. If it says that this master knows all namespace versions, the
-  // versions read below are then up to date.
+  // Read the leadership state before the namespace versions. In the opposite order, the reply could
+  // carry stale versions and yet claim that they are up to date.
   const Leadership::State state = leadership.state(now);
   reply.term = state.term;
   reply.leads = state.leads;
@@ -253,7 +255,8 @@ void Master::update(Member& member, const wire::Report& report, uint16_t version
     members_.note_change();
 }
 
-// Call this before the index drops the evicted keys, so that every miss finds its cause.
+// Records why the node evicted blocks. Call this before removing the blocks from the index, so that
+// a concurrent miss on one of them can already be explained.
 void Master::note_eviction_records(const wire::Report& report, std::span<const StripeDelta> deltas,
                                    uint16_t version, Nanos now) {
   for (const EvictionRecord& eviction_record : report.eviction_records)
@@ -274,13 +277,15 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     reply->revocations = revocations->all_if_changed(&reply->revocations_seen);
   }
   for (const wire::MasterMatches& matches : report.matches) {
-    // This master's own counts can come back if the node has reconnected by another address.
+    // Skip this master's own statistics. A node may relay them back after it has reconnected to
+    // this master at another address.
     if (matches.master == name_) continue;
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // Prompts are relayed with every report, because the eviction plan must learn of a prompt while
-  // its blocks are still being put.
+  // Standby masters forward the prompts that they have matched to the leader, via the nodes. They
+  // do so on every report, because the leader's eviction plan must know a prompt while its blocks
+  // are still being stored.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

@@ -40,8 +40,9 @@ struct MemberStatus {
   bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  // Removals skip an `absent` member. `can_be_owed` means that the master can store the removals
-  // that the member misses, and deliver them when it returns.
+  // If `absent` is set, the node is offline and clients skip it when they remove blocks. If
+  // `can_be_owed` is set, the master can persist those removals and deliver them once the node is
+  // back.
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
@@ -55,7 +56,7 @@ class Master {
   // ---- members
   struct Joined {
     wire::Joined reply;
-    uint64_t join = 0;  // This sequence number distinguishes the joins of one member.
+    uint64_t join = 0;  // This sequence number increases each time the same node joins again.
   };
   // Handles a node's request to join. Returns nullopt if the caller must retry later. The member
   // counts as running only while `connection` is alive.
@@ -77,9 +78,11 @@ class Master {
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  // Adds the membership details that a client needs for a removal or an upsert.
+  // Adds to the reply what a client must know about the cluster's nodes before it removes or
+  // overwrites blocks.
   void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
-  // Returns the nodes on which a client on `host` would put a chain whose first new key is `key`.
+  // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the first
+  // of those blocks that is not stored yet.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
 
@@ -96,8 +99,9 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics of all masters, or with `own` only of this one. `tenant` filters
-  // only this master's share, so the result may still include other tenants.
+  // Returns the hit statistics summed over all masters, or only this master's if `own` is true. The
+  // `tenant` filter is not applied to the other masters' statistics, so the result may still
+  // include other tenants.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

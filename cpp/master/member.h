@@ -20,7 +20,8 @@ namespace kvstore {
 struct MemberStripes {
   struct Stripe {
     std::optional<Index::Incarnation> current;
-    // During a resync, `filling` receives the new snapshot while `current` still serves lookups.
+    // While a node resends its block list, the new index entries are tagged with this id. The old
+    // entries, tagged with `current`, keep serving lookups.
     std::optional<Index::Incarnation> filling;
   };
   // This mutex guards the next three fields. It comes after Members::lock() in the lock order.
@@ -29,7 +30,7 @@ struct MemberStripes {
   size_t num_complete = 0;
   bool ended = false;
   std::atomic<bool> all_complete{false};
-  // Joins are counted so that only the connection of the latest join may report.
+  // This counts how often the node has joined, so that reports on an older connection are refused.
   std::atomic<uint64_t> joins{0};
 };
 
@@ -37,7 +38,7 @@ struct UnderReplicatedBlock {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos used_at = 0;
-  // `replicas` is the target count. Zero means that a failed copy is not retried.
+  // `replicas` is the desired number of replicas. If it is zero, a failed copy is not retried.
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
@@ -52,11 +53,14 @@ struct MemberOrders {
 
 // MemberCopies is CopyScheduler's state for one member.
 struct MemberCopies {
-  bool known = false;  // `known` is set by the node's first report in wire version 2 or later.
+  // This flag is set at the node's first report, if the node speaks wire version 2 or later.
+  bool known = false;
   bool restarts = false, restoring = false;
-  bool resumes = false;  // `resumes` is set if the previous process announced a warm restart.
+  // This flag is set if the node's previous process announced a warm restart.
+  bool resumes = false;
   uint64_t hot_room_bytes = 0;
-  // These accesses to replicas on other nodes are sent with the next reply to this node.
+  // Other nodes have reported these accesses to blocks that this node also holds. The next reply
+  // forwards them to this node.
   std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
@@ -68,8 +72,9 @@ struct MemberCopies {
     wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
-  bool repair_due = false;  // If false, the next replica scan only counts, and copies nothing.
-  wire::DryRun dry_run;     // dry_run holds the result of the drain's latest dry run.
+  // If set, the next replica scan copies the under-replicated blocks instead of just counting them.
+  bool repair_due = false;
+  wire::DryRun dry_run;  // dry_run holds the result of the drain's latest dry run.
 
   // The queue holds the blocks that wait to be copied from this node.
   struct Queue {
@@ -77,11 +82,12 @@ struct MemberCopies {
     Nanos retry_at = kNever, backoff = 0;
     uint64_t num_failures = 0;
   } queue;
-  // Each under-replicated block is counted at exactly one of the members that hold it.
+  // This is the node's share of the cluster's under-replicated blocks. A block that several nodes
+  // hold is counted at only one of them.
   uint64_t num_under_replicated = 0;
 
   struct Drain {
-    uint32_t number = 0;  // The number is zero unless the node is draining.
+    uint32_t number = 0;  // `number` identifies the drain, and is zero if the node is not draining.
     bool is_whole = false, since_join = false;
     // The drain has already copied or skipped every block that was last used before this time.
     Nanos covered_until = std::numeric_limits<Nanos>::min();
@@ -93,18 +99,21 @@ struct MemberCopies {
 
 // MemberRecord is MemberRegistry's state for one member.
 struct MemberRecord {
-  std::vector<uint64_t> storage;  // These ids identify the node's disks and its preserved pool.
+  // These ids identify the node's disks, and its DRAM pool if that survives restarts.
+  std::vector<uint64_t> storage;
   // The map gives the last reported journal position of each disk, by disk id.
   std::map<uint64_t, DiskPosition> positions;
-  // A join that was accepted before the stored membership could be read waits here to be checked.
+  // If the node joined before the master could read its state store, the Join request is kept here
+  // to be validated later.
   std::optional<wire::Join> unchecked;
   // The pointer expires when the connection of the member's latest join closes.
   std::weak_ptr<const void> connection;
   uint64_t changes_seen = 0;
   bool has_changed = false, is_stored = false;
-  // An absent member is left out of the clients' node list, and gets a new row if it returns.
+  // An absent node is offline and hidden from clients. If it rejoins, it gets a new Member object.
   bool is_absent = false;
-  // These missed removals were sent on the current connection, and are not acknowledged yet.
+  // These ids identify the deferred block removals that were sent on the node's current connection
+  // and are not acknowledged yet.
   std::set<uint64_t> missed_sent;
 };
 
@@ -123,7 +132,8 @@ struct MemberHints {
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  // num_unsent counts the queued evict-first hints, and num_sent those in the latest reply.
+  // Both count "evict first" hints for this node: num_unsent those that are still queued, and
+  // num_sent those that were sent in the latest reply.
   uint64_t num_unsent = 0, num_sent = 0;
   // coming_bytes estimates the space that the pending evict-first hints will free. It may be read
   // without the mutex.
@@ -137,7 +147,7 @@ struct Member {
   // state.load is unknown before the first report, and for nodes of wire version 1.
   wire::NodeState state;
   Nanos reported_at = 0;
-  // A lost member has been silent for so long that its blocks are re-replicated.
+  // This flag is set once the node has not reported for so long that its blocks are re-replicated.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
   // The value is empty for nodes before wire version 3, which do not support token revocation.

@@ -12,9 +12,11 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// Each deferred removal counts as at least this many keys, which bounds the number of entries.
+// Each deferred block removal is charged as at least this many keys. The limit on deferred keys
+// therefore also bounds the number of entries in the state store.
 constexpr size_t kDeferralKeysMin = 64;
-// Deferred removals with this many keys are not merged further, because etcd limits a value's size.
+// Small deferred block removals are merged into larger entries. Merging stops at this many keys,
+// because etcd limits the size of a value.
 constexpr size_t kDeferralKeysMax = 4096;
 
 size_t weight_of(const wire::Missed& missed) {
@@ -195,8 +197,9 @@ bool MemberRecords::defer_all(uint64_t epoch, const std::string& digest, uint64_
   return !unstored_.contains(key_of(kDeferralPrefix, name));
 }
 
-// Adds a deferred removal, merging every four entries of similar size into one, as in an LSM tree.
-// Masters then read few entries, and rewrite each key only a few times.
+// Adds a block removal that is deferred for offline nodes. As in an LSM tree, four entries of
+// similar size are merged into one. This keeps the number of entries small, and rewrites each key
+// only a few times.
 void MemberRecords::merge(Deferral deferral) {
   const auto kind_of = [](const Deferral& of) {
     return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
@@ -253,9 +256,9 @@ void MemberRecords::make_room() {
   }
 }
 
-// Shrinks the deferred removals of `members` by replacing one namespace's keys with a drop of the
-// whole namespace. It picks the tenant with the most keys deferred for the first member, and then
-// that tenant's largest namespace.
+// Called when too many block removals are deferred for the offline nodes in `members`. Replaces the
+// individual keys of one namespace with an order to drop that whole namespace. The victim is the
+// largest namespace of the largest tenant, measured by the keys deferred for the first node.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -305,9 +308,9 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A replaced record is kept only so that its successor can find the removals that it missed. It is
-// not erased until the replacement has been stored and read back, because another master may have
-// deferred a removal for it in the meantime.
+// When a node restarts, its old record is marked as replaced, and is kept so that the new process
+// can find the block removals that it missed. The record is erased only after that mark has been
+// persisted and read back, because until then another master may defer more removals for it.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -376,8 +379,8 @@ MemberRecords::Writes MemberRecords::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
-  // Deletions go last. The store may apply only the first writes, and an entry that was merged into
-  // a new one must not be deleted before the new one is stored.
+  // Put deletions last, because the state store may fail partway through the writes. If entries
+  // were merged, the merged entry must be stored before the originals are deleted.
   std::ranges::stable_partition(writes.in_order,
                                 [](const auto& each) { return each.second.has_value(); });
   return writes;
@@ -405,8 +408,9 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // Forget the members that reappeared when the store was restored from a snapshot. Each has either
-  // left since then, or has just joined another master, which will register it again.
+  // Restoring the state store from a backup can bring back the records of nodes that have since
+  // left, so mark unknown records as inactive. If such a node has in fact just joined another
+  // master, that master will register it again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

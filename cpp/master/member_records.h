@@ -1,18 +1,19 @@
-// MemberRecords holds a cluster's stored membership: which nodes belong to it, and which removals
-// each missed while it was away. A removal must reach every *active* member, and is deferred for
-// the *forgotten* ones, so that a returning node cannot bring removed blocks back.
+// MemberRecords holds the persisted list of a cluster's nodes, and the block removals that each
+// node missed while it was offline. Clients remove a block directly from every *active* node. For
+// an inactive (*forgotten*) node, the removal is saved here, so that the node cannot bring the
+// block back.
 //
-// A member's record goes through these states:
+// A node's record goes through these states:
 //   1. It is active while the node runs.
-//   2. When the node stops or stays silent, it is forgotten and *absent*: operators still see it.
-//   3. Later it expires (is *struck off*), and operators no longer see it.
-//   4. It is erased once it is the oldest of too many expired records.
+//   2. When the node goes offline, it is inactive (kForgotten), but still listed as *absent*.
+//   3. After a timeout it expires (is *struck off*), and is no longer listed.
+//   4. If there are too many expired records, the oldest is erased.
 // A record becomes active again when its node returns, and is *replaced* when another process joins
 // with its disk or pool. Records are keyed by the process's epoch.
 //
-// The removals deferred for a member are bounded by making them coarser: first keys, then whole
-// namespaces, then everything. Disks remember the membership's id, so that they start empty if
-// their record has been erased.
+// If an offline node misses too many block removals, it is ordered to drop whole namespaces
+// instead, and finally all its blocks. Each disk stores the id of the cluster's membership. A
+// master can thus recognise a disk whose record it has erased, and have that disk emptied.
 //
 // The records are key-value pairs, which kvstore/master/leadership.py keeps in a file or in etcd:
 //   1. take_writes() returns the pending changes.
@@ -39,11 +40,12 @@ class MemberRecords {
  public:
   // At most this many records of expired members are kept. The oldest are erased first.
   static constexpr size_t kAwayMax = 256;
-  // A member that misses the removal of more keys than this must drop a whole namespace instead.
-  // The lower limit applies once the member has expired.
+  // At most this many removed keys are remembered for an offline node. Beyond that, the node must
+  // drop a whole namespace when it returns. The second limit is for nodes whose membership has
+  // expired.
   static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
-  // If more namespace drops than this are deferred in total, the member with the most of them must
-  // drop all its blocks instead.
+  // At most this many orders to drop a namespace are kept for all offline nodes together. Beyond
+  // that, the node with the most orders must drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
   // Journal positions are kept for this many disks. The least recently updated is dropped first.
   static constexpr size_t kDisksMax = 4096;
@@ -52,7 +54,8 @@ class MemberRecords {
   struct Record {
     wire::ClusterNode node;
     wire::Route route = wire::Route::kDirect;
-    std::vector<uint64_t> storage{};  // These ids identify the node's disks and preserved pool.
+    // These ids identify the node's disks, and its DRAM pool if that survives restarts.
+    std::vector<uint64_t> storage{};
     State state = State::kActive;
     // Inactive records are numbered in the order in which they became inactive.
     uint64_t order = 0;
@@ -69,17 +72,20 @@ class MemberRecords {
   // Returns the stored membership's random id, or zero if none has been read or created yet.
   uint64_t id() const;
 
-  // Makes the record active, and marks the records that share a disk or pool with it as replaced.
+  // Marks a node's record as active. Any other record with the same disk or DRAM pool belongs to an
+  // earlier process, and is marked as replaced.
   void activate(Record record);
   void forget(uint64_t epoch, bool as_absent = false);
-  // Returns `epoch` and the epochs of all records that share a disk or pool with it.
+  // Returns the given epoch, plus those of the other node processes that used the same disk or DRAM
+  // pool.
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   bool is_absent(uint64_t epoch) const;
-  // Returns true if any record that has not been replaced lists one of these disks or pools.
+  // Returns true if a node's record lists any of these disk or pool ids. Records in the state
+  // kReplaced are ignored.
   bool has_storage(std::span<const uint64_t> storage) const;
   void erase(uint64_t epoch);  // Erases the record of a member whose blocks cannot come back.
-  // Returns true once the member is stored as active. By then, all removals that it has missed have
-  // been read from the state store.
+  // Returns true once the state store lists the node as active. By then, this master has also read
+  // all block removals that the node missed while it was offline.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
@@ -89,20 +95,23 @@ class MemberRecords {
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the absent or expired members for which a removal (or an unpin) in this namespace must
-  // be stored. Members that must already drop (or unpin) the whole namespace are left out.
+  // Returns the offline nodes for which a block removal in this namespace must be saved. A node is
+  // left out if it already has to drop the whole namespace. If `unpins` is true, the same applies
+  // to an unpin instead of a removal.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
-  // Records a removal for members that are away. Pass the result to has_read() to learn when the
-  // removal is stored.
+  // Saves a block removal for delivery to nodes that are offline. Pass the result to has_read() to
+  // learn whether the removal has been persisted.
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Records that the member must drop a whole namespace, and returns whether that is stored yet.
-  // `digest` may also be wire::Missed::kEverything or kDisks.
+  // Records that the node must drop a whole namespace, and returns true if that order is already
+  // persisted. `digest` identifies the namespace, or is wire::Missed::kEverything or kDisks.
   bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
-  // Returns the removals missed by this member, or by earlier processes with its disks or pool.
+  // Returns the block removals that this node missed while offline. They include those missed by
+  // earlier processes that used the same disks or DRAM pool.
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
-  void tidy();  // Erases obsolete records and deferred removals. REQUIRES: is_known().
+  // Erases the node records and deferred block removals that are obsolete. REQUIRES: is_known().
+  void tidy();
 
   // ---- storing
   // Enables persistence. Without this call, the records are kept only in memory.
@@ -121,12 +130,13 @@ class MemberRecords {
     // The pairs are keys and values. A value of nullopt deletes the key.
     std::vector<std::pair<std::string, std::optional<std::string>>> in_order;
   };
-  // Returns a descriptor that is readable while take_writes() should be called.
+  // Returns a file descriptor that becomes readable when take_writes() has work.
   int event_fd() const { return wanted_.fd(); }
   bool wants_sync() const { return taken_ticket_ < ticket_; }
   Writes take_writes();
-  // Merges the state read from the store, and returns the keys whose corrupt values were ignored.
-  // `rewound` means that the store has lost data, which is then queued to be written back.
+  // Merges in the data read from the master's state store. Corrupt values are skipped, and their
+  // keys are returned. If `rewound` is true, the state store has lost data, and the lost entries
+  // are queued to be written again.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 
@@ -144,7 +154,8 @@ class MemberRecords {
     void fields(auto& c) { c(id)(position)(order); }
   };
   void put(const Record& record);
-  void put(const Deferral& deferral);  // Writes a deferral, or erases it if it has no members.
+  // Writes a deferred block removal, or erases it if no node needs it any more.
+  void put(const Deferral& deferral);
   void write(const std::string& key, const std::optional<std::string>& value);
   bool take(const std::string& key, const std::optional<std::string>& value);
   uint64_t next_ticket();

@@ -27,8 +27,8 @@ void note_positions(Member& member, std::span<const DiskHistory> disks) {
 
 // ---- members -----------------------------------------------------------------------------------
 
-// If the state store is down and has never been read, nodes are admitted unchecked so that the
-// cache keeps serving.
+// If the master has not been able to read its state store since startup, it admits nodes without
+// validating them, so that the cache keeps serving.
 Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* reply) {
   const uint64_t epoch = join.self.epoch;
   if (join.self.version >= 4) {
@@ -56,15 +56,16 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
   register_member(member, &join);
-  // The record must be written again after the first report, which carries the node's route.
+  // Write the record again after the node's first report, which says how peers can reach the node.
   member.record.has_changed = true;
   reply->missed = take_missed(member);
   return &member;
 }
 
-// Returns true if the node must not join because one of its disks may be a clone. A clone of an
-// idle member's disk looks current, so its node waits, and is refused once the member's journal
-// advances. A process at the member's own address is taken to be a restart of that member.
+// Returns true if the node must not join, because its disk may be a clone of another node's disk.
+// While the original disk is idle the two look identical, so the joining node waits. It is refused
+// once the original's journal advances. A process at the other node's own address counts as a
+// restart, not a clone.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -75,14 +76,16 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     store_positions(*other);
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
-    // A recently seen member may be about to rejoin after a master restart or a broken connection.
+    // Wait if the disk's other owner reported recently. It may still be running, and about to
+    // rejoin after a master restart or a broken connection.
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // An `outdated` reply makes the node exit, so omit it while the stored positions may be stale.
+  // A node exits when it learns that its disk is outdated. Do not say so while the state store is
+  // failing, because this master's own data may then be stale.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -93,15 +96,16 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // A known member's join may lag behind a position that it has since reported to another master.
-    // That is harmless if both are from the same run of the node.
+    // The journal position in a Join can be older than the stored one, if the node has meanwhile
+    // reported to another master. That is harmless if the same process reported both positions.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
 }
 
-// Stores the journal positions of the member's disks. A stored position from a different run is
-// left alone, because another master wrote it for the member's successor.
+// Persists the journal positions of the node's disks. A stored position that belongs to a different
+// process is not overwritten, because it means that a newer process has taken over the disk and
+// joined another master.
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
@@ -110,14 +114,16 @@ void MemberRegistry::store_positions(const Member& member) {
   }
 }
 
-// Returns what a joining node must drop (kEverything or kDisks) because its record was erased, so
-// that no removals were kept for it. Returns null if the node may keep its blocks.
+// Checks whether a joining node's record was erased while the node was offline. The master then no
+// longer knows which block removals the node missed, so the node must drop its blocks. Returns what
+// to drop (kEverything or kDisks), or null if the node may keep its blocks.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
   const auto is_lost = [&](uint64_t id) {
-    // A node that cannot read its journals sends no disk histories, so use the stored positions.
+    // If the node cannot read its disks' journals, join.disks is empty. A stored journal position
+    // then shows that the disk was once used in this cluster.
     const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
     const bool has_served = disk != join.disks.end()
                                 ? disk->membership_id == member_records_.id()
@@ -127,8 +133,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// Handles a node that took over the preserved pool, but not the disks, of a node before wire
-// version 5. Such disks store no membership id, so they get a separate record that empties them if
+// Handles a node that was upgraded from wire version 4 or older, and came back with its DRAM pool
+// but without its disks. Such old disks store no membership id, so no master could later detect
+// that they are stale. They therefore get a record of their own, with an order to empty them if
 // they return.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
@@ -145,8 +152,8 @@ void MemberRegistry::keep_older_disks(const Member& member) {
   }
 }
 
-// Journal positions are stored only once a member stops running, since they change too often
-// before.
+// A disk's journal position changes constantly while its node runs, so tick() persists the position
+// only after the node has stopped.
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member)) store_positions(*member);
@@ -169,8 +176,8 @@ void MemberRegistry::mark_absent(Member& member) {
   publish();
 }
 
-// Hides the member from clients and refuses its further reports. The node must then rejoin, which
-// gives it the removals that it has missed.
+// Hides the node from clients and refuses its further reports. This forces the node to rejoin, at
+// which point it receives the block removals that it has missed.
 void MemberRegistry::unlist(Member& member) {
   if (std::exchange(member.record.is_absent, true)) return;
   member.stripes.joins.fetch_add(1);
@@ -178,8 +185,9 @@ void MemberRegistry::unlist(Member& member) {
   members_.note_change();
 }
 
-// Records the member as active, and removes other members with the same address or storage. When
-// called for a report (`join` is null), it removes only silent ones, since the report may be stale.
+// Records the node as active, and removes any other node with the same address, disk or pool. If
+// `join` is null, the call comes from a report, which may be stale. In that case the other node is
+// removed only if it has stopped reporting.
 void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   const MemberRecords::Record* const known = member_records_.find(member.node.epoch);
   if (!uses_grpc(member) && member_records_.is_known()) {
@@ -211,8 +219,9 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// Retires `before`, whose address `member` has taken. Its disks may return at another address, but
-// its preserved pool is considered lost if the next node on the same host did not take it over.
+// Retires the old node `before`, because the new node `member` has taken its address. The old
+// node's disks may still return at another address. Its DRAM pool counts as lost if the new node
+// runs on the same host and did not take the pool over.
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
@@ -251,8 +260,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// Turns a deferred "drop everything" into one drop per namespace, which is all that a node of wire
-// version 4 understands. The node's first report lists all its namespaces.
+// A node of wire version 4 does not understand the order to drop all its blocks, so this replaces
+// the order with one order per namespace. The namespaces are known from the node's first report.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -266,8 +275,9 @@ void MemberRegistry::spell_out(const Member& member, const wire::Report& report)
   member_records_.on_applied(member.node.epoch, names);
 }
 
-// Returns the missed removals that have not been sent on this connection yet. For a node before
-// wire version 4, which cannot apply them, they are marked as applied at once.
+// Returns the block removals that the node missed while offline, except those already sent on this
+// connection. A node older than wire version 4 cannot apply them, so they are marked as done at
+// once.
 std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
   std::vector<wire::Missed> unsent;
   std::vector<uint64_t> names;
@@ -324,7 +334,8 @@ void MemberRegistry::publish() {
   }
   stores_removals_.store(member_records_.is_durable() && member_records_.is_known());
   durable_.store(stores_removals_.load() && all_apply);
-  // Clients pick up any_forgotten_ and digest_ only with a new node list, so signal any change.
+  // Clients read any_forgotten_ and digest_ only when they fetch the node list, so make them fetch
+  // it again if either value has changed.
   const bool any_forgotten = !member_records_.to_defer_for(wire::Missed::kEverything).empty();
   const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
   if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
@@ -371,8 +382,8 @@ MemberRecords::Writes MemberRegistry::take_writes() {
   return member_records_.take_writes();
 }
 
-// A member that still reports to this master stays in the table, whatever another master has
-// stored. Its next report registers it again.
+// A node that still reports to this master stays in the member table, even if another master has
+// recorded it as gone. The node's next report makes its record active again.
 std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
                                                  const MemberRecords::Stored& stored, bool rewound,
                                                  Nanos now) {
@@ -381,7 +392,8 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   std::vector<std::string> damaged = member_records_.on_read(ticket, stored, rewound);
   if (known) erase_revived(*known);
   for (const auto all = members_.snapshot(); const auto& [number, member] : *all) {
-    // A node with an outdated disk is removed here, and learns the reason when it rejoins.
+    // Validate the nodes that joined before the state store could be read. A node with an outdated
+    // disk is removed, and learns the reason when it tries to rejoin.
     if (const auto join = std::exchange(member->record.unchecked, std::nullopt)) {
       outdated(join->disks, true).empty() ? register_member(*member, &*join)
                                           : members_.remove(number);
@@ -403,8 +415,9 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// Erases the records of running members' predecessors that a restored snapshot has brought back.
-// The running members have already applied the removals deferred for those records.
+// Restoring the state store from a backup can bring back the records of a running node's earlier
+// processes. This erases them, because the node has already applied the block removals that were
+// deferred for those processes.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;

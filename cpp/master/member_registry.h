@@ -1,6 +1,7 @@
-// MemberRegistry keeps the master's member table (members.h) in sync with the stored membership
-// (member_records.h). Every active record has a row in the table, even if the node is silent, so
-// that removals know which nodes they must reach. Absent members have rows too, for operators.
+// MemberRegistry keeps the master's in-memory table of nodes (members.h) in sync with the persisted
+// list (member_records.h). The table includes active nodes that are not reporting, because a client
+// that removes a block must reach them too. Nodes marked absent are included so that operators see
+// them.
 //
 // A node that was cut off cannot bring a removed block back:
 //   1. Node A stays silent. tick() *fences* it, so that clients stop reading from it.
@@ -23,16 +24,20 @@ class MemberRegistry {
   explicit MemberRegistry(Members& members) : members_(members) {}
 
   // ---- REQUIRES: Members::lock() is held for the methods of this section.
-  // Admits a node. Returns null if the node must wait until its missed removals have been read. It
-  // also returns null if the node may have a cloned disk, and `reply` may then give the reason.
+  // Admits a node to the cluster. Returns null if the node must wait, because the master has yet to
+  // read the block removals that the node missed. Also returns null if the node may have a cloned
+  // disk, in which case `reply` may give the reason.
   Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
-  // Stops clients from reading members that stay silent. The leader later marks those as absent.
+  // Stops clients from reading from nodes that have not reported for a while. The leader later
+  // marks those nodes as absent.
   void tick(bool leads, Nanos now);
   // Updates the member's record from a report, and fills in the membership fields of the reply.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
-  // Lets removals proceed without the member. Does nothing unless can_be_owed(member).
+  // Marks the node as offline, so that clients can remove blocks without reaching it. Does nothing
+  // unless can_be_owed(member) is true.
   void mark_absent(Member& member);
-  // Returns true if this master can store removals for the member, and the member can apply them.
+  // Returns true if block removals can be deferred while this node is offline. That needs a master
+  // with a state store, and a node of wire version 4 or later.
   bool can_be_owed(const Member& member) const;
   // Removes the member, but keeps its record because it may return with its blocks.
   void forget(const Member& member);
@@ -48,7 +53,7 @@ class MemberRegistry {
     std::string error{};
   };
   Deferring defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Returns the result of defer(), or nullopt while the removal is still being stored.
+  // Returns the result of defer(), or nullopt while the write to the state store is still pending.
   std::optional<wire::Deferred> deferred(const Deferring& deferring) const;
 
   // ---- storing: these methods wrap those of MemberRecords
@@ -77,7 +82,8 @@ class MemberRegistry {
 
   Members& members_;
   MemberRecords member_records_;
-  // These epochs belong to returning members whose joins wait for their records to be stored.
+  // These are the epochs of rejoining nodes, which must wait until the state store lists them as
+  // active again.
   std::set<uint64_t> returning_;
   // published_ is the value of member_records_.changes() at the last publish().
   uint64_t published_ = 0;

@@ -26,7 +26,8 @@ Member* Members::with_epoch(uint64_t epoch) const {
   return at == table_->end() ? nullptr : at->second.get();
 }
 
-// Clients cache a member's address, so a process that rejoins at another becomes a new member.
+// A node that rejoins at a different address is added as a new node, because clients cache each
+// node's address.
 Member& Members::join(wire::ClusterNode self, Nanos now) {
   for (const auto all = snapshot(); const auto& [number, member] : *all) {
     if (member->node.epoch != self.epoch) continue;

@@ -41,7 +41,7 @@ class Members {
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  // Adds a member. One that is added as a suspect counts as lost from the start.
+  // Adds a node. If `self.suspect` is set, the node is immediately treated as lost.
   Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
   // Updates the state of silent members, and returns the expired ones for the caller to remove.
@@ -52,7 +52,7 @@ class Members {
 
   // The three methods below need no lock.
   uint64_t changes() const { return changes_.load(); }
-  // Returns true if every member, except for suspects, has reported all its blocks.
+  // Returns true if every responsive node has reported all its blocks.
   bool all_reported() const { return all_reported_.load(); }
   bool any_suspect() const { return any_suspect_.load(std::memory_order_relaxed); }
 

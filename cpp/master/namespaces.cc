@@ -43,8 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (lives) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // When an expired namespace is used again, nodes do not resend its version, so recreate its entry
-  // from the usage report.
+  // The master drops its entry for an idle namespace. If the namespace is used again, nodes report
+  // its usage but do not resend its version, so recreate the entry here.
   for (const wire::NamespaceUse& use : report.uses) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;

@@ -1,9 +1,9 @@
-// Namespaces tracks the current version of each namespace, which is the highest that a node has
-// reported or a clear has set. A node that is behind learns the version from the reply to its next
-// report, and drops its older blocks.
+// Namespaces tracks the current version of each namespace. Clearing a namespace raises its version,
+// and the master also adopts any higher version that a node reports. A node with an older version
+// learns the new one in the reply to its next report, and drops its outdated blocks.
 //
-// When an idle namespace expires, only its version is kept, and only if it was ever cleared.
-// All methods are thread-safe.
+// An idle namespace eventually expires and is forgotten. If the namespace was ever cleared, its
+// version number is kept. All methods are thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -24,7 +24,9 @@ class Namespaces {
  public:
   struct Known {
     std::string digest;
-    std::string record;  // The record is empty until a client opens the namespace at this master.
+    // `record` describes the namespace. It is empty until a client opens the namespace at this
+    // master.
+    std::string record;
     uint32_t version = 0;
     std::vector<NodeNumber> nodes;   // These nodes have reported the namespace.
     std::vector<NodeNumber> behind;  // These nodes still have an older version.
@@ -36,8 +38,8 @@ class Namespaces {
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
   void forget(const Member& member);
-  // Returns true if a silent, restarting or expired member may bring back blocks of the namespace.
-  // The namespace must then stay listed, so that an operator can clear it.
+  // Returns true if a node that is now offline may return with blocks of the namespace. The
+  // namespace must then stay listed, so that an operator can clear it.
   // REQUIRES: Members::lock() is held.
   bool may_be_held(const std::string& digest, const MemberTable& members,
                    const MemberRecords& member_records) const;

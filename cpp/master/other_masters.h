@@ -42,8 +42,8 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    // A node before wire version 5 drops fields, so use its update only if no newer node relays
-    // any.
+    // Nodes older than wire version 5 lose some fields when they relay statistics. Use their
+    // incomplete updates only if no newer node has relayed one recently.
     if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;

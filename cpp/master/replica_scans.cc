@@ -10,8 +10,9 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts the member's next replica scan if one is due. A running scan is allowed to finish, or
-// frequent membership changes would starve it. Only a dry run preempts it, since an operator waits.
+// Starts the node's next replica scan if one is due. A running scan is not interrupted, because
+// with frequent membership changes no scan would ever finish. The exception is the dry run of a
+// drain, which starts at once because an operator is waiting for it.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
@@ -24,8 +25,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
-    // A drain recounts only after its copies have finished. At a new master it also waits for
-    // possible destinations to join.
+    // Wait for the drain's pending copies before counting the remaining blocks. A master that has
+    // just started also waits for nodes to join that could receive the blocks.
     if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
       return;
     const bool any = std::ranges::any_of(
@@ -37,15 +38,17 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   } else if (!settled) {
     return;
   }
-  // A repair scan finds the queued blocks again, most recently used first.
+  // The queue can be cleared, because the new scan will find the same under-replicated blocks and
+  // queue them again, most recently used first.
   if (pass == Pass::kRepair) copies.queue.blocks.clear();
   copies.scan = {pass, next_scan_++, now};
   copies.scan_due = kNever;
   copies.repair_due = false;
 }
 
-// Returns the greatest block age that any node except `without` retains. A copy of an older block
-// would be the first to be evicted. Returns kNever if there is no other node.
+// Returns the age beyond which a block is not worth copying, because every destination node would
+// evict it first. The node passed as `without` is not considered. Returns kNever if there is no
+// other node.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {
@@ -112,7 +115,7 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
     copies.scan = {Pass::kDrainCopy, next_scan_++, now};
     return;
   }
-  // If the membership changed during the count, another scan is due and the drain is not done.
+  // If nodes joined or left during this scan, another scan is due, so the drain is not done yet.
   if (copies.scan_due <= now) return;
   const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;

@@ -8,7 +8,8 @@
 namespace kvstore {
 namespace {
 
-// A draining node is listed as a suspect, so that clients of wire version 1 also use it last.
+// Clients of wire version 1 know nothing about drains. A draining node is therefore flagged as
+// suspect (unresponsive), which makes those clients prefer other nodes.
 std::vector<wire::ClusterNode> nodes_of(const std::vector<MemberStatus>& members) {
   std::vector<wire::ClusterNode> nodes;
   nodes.reserve(members.size());
@@ -23,8 +24,9 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// Adds a match to the hit statistics, and returns its number of hits. The hits end at the first
-// block that only silent nodes hold, or whose shard for another rank is missing.
+// Adds a prefix match to the hit statistics, and returns the number of blocks hit. Counting stops
+// at the first unusable block: one that is stored only on unresponsive nodes, or one that lacks the
+// shard of some tensor-parallel rank.
 uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
                          HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
@@ -39,8 +41,9 @@ uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire
   return static_cast<uint32_t>(hits);
 }
 
-// Explains a miss. The index does not know which namespace a key belongs to, so a tenant does not
-// learn whether a silent node has the key: it might be another tenant's.
+// Explains a cache miss. A caller with a tenant's token does not learn whether an unresponsive node
+// holds the key. The index does not store namespaces, so that answer could reveal another tenant's
+// block.
 Outcome explain_at_master(Master& master, const wire::Explain& message,
                           const HitStats::Space& space, bool of_tenant, Nanos now) {
   HitStats& hit_stats = master.hit_stats;
@@ -64,8 +67,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a match over KV groups. It then rewrites `message` into a plain Locate for the keys that
-// count towards the hit statistics.
+// Answers a prefix match for a model with KV cache groups. Afterwards, `message` is rewritten to
+// hold the keys of the first group, which are the ones counted in the hit statistics.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -78,7 +81,8 @@ void find_writers(Master& master, wire::Locate* message, wire::Located* located)
     located->writers =
         writers_of_groups(message->keys.size(), message->groups, message->run, message->gaps, find);
   }
-  // While the index is incomplete the client will ask again, so this attempt is not counted.
+  // If the index is still incomplete, the client will retry, so leave this attempt out of the hit
+  // statistics.
   message->counted = message->counted && located->settled;
   if (!message->counted) return message->keys.clear();
   const wire::Group& first = message->groups.front();
@@ -120,8 +124,9 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // Clients before wire version 4 cannot defer removals. They must still see absent members, so
-    // that their removals fail instead of skipping those members.
+    // Hide offline nodes only from clients of wire version 4 or later, which can defer a block
+    // removal for such nodes. An older client must still see them, so that its removal fails
+    // instead of silently leaving a replica behind.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);
@@ -296,7 +301,8 @@ class MasterService final : public Service {
     };
     return outcome;
   }
-  // Clears the namespace. With a state store, the Python side replies once the version is stored.
+  // Clears the namespace by raising its version. If the master has a state store, the request goes
+  // to the Python code, which persists the new version before it replies.
   Outcome clear(uint32_t least) {
     if (!master_->leadership.has_state()) {
       const auto version = master_->namespaces.clear(digest_, least);
@@ -320,7 +326,7 @@ class MasterService final : public Service {
   const std::shared_ptr<HitStats::Space> space_;
   HitStatsRequests hit_stats_;
   struct Joined {
-    // The session may report only for the member that it joined as.
+    // This is the node that joined over this session. Reports for any other node are refused.
     std::atomic<NodeNumber> node{0};
     std::atomic<uint64_t> join{0};
   };

@@ -14,10 +14,12 @@ namespace kvstore {
 
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
-  // The incarnation identifies the node, and the resync in which it reported the replica (index.h).
+  // This id identifies the node that holds the replica, and the sync of that node's block list in
+  // which the replica was reported (see index.h).
   uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  // on_disk is not a bool, because ShardList may overlay it with any byte of its heap header.
+  // on_disk is not a bool, because ShardList reuses this memory for a heap pointer and sizes, so
+  // the byte can have any value.
   uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
@@ -74,7 +76,8 @@ class ShardList {
   }
 
  private:
-  // This value in the second inline replica's incarnation marks a list that is stored on the heap.
+  // A list that has moved to the heap is marked by this sentinel, which overlays the `incarnation`
+  // field of the second inline replica.
   static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;

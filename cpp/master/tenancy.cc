@@ -40,7 +40,9 @@ std::vector<std::string> Tenancy::end_idle(
     space.idle_since = now;
     ended.push_back(digest);
   }
-  lock.unlock();  // Unlocking is safe, because Members::lock() keeps new clients and reports out.
+  // Releasing mutex_ is safe here. The caller holds Members::lock(), so no new client or node
+  // report can start using these namespaces.
+  lock.unlock();
   std::erase_if(ended, may_be_held);
   lock.lock();
   for (const std::string& digest : ended) {
@@ -78,7 +80,8 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses
   if (uses.empty()) return;
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUse& use : uses) {
-    // A joining node also reports empty namespaces, which must not revive those that have expired.
+    // A joining node reports even its empty namespaces. Do not recreate an expired namespace for
+    // that.
     if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;

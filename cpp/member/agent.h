@@ -26,16 +26,19 @@ struct AgentOptions {
   double hot_fraction = 0;           // Replicas of hot blocks may fill this fraction of the pool.
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
-  // on_reported is called after each round of reports that a request is waiting for.
+  // This callback wakes the requests, such as puts, that wait for the masters to acknowledge a
+  // report.
   std::function<void()> on_reported{};
   std::string release{};
-  // The node's owner stores here how many SSD folders are on full file systems, for the reports.
+  // This is the number of SSD folders whose file system is full. The code that runs the node
+  // updates it, and the Agent reports it to the masters.
   std::shared_ptr<std::atomic<uint32_t>> disks_full = std::make_shared<std::atomic<uint32_t>>();
 };
 
 class Agent {
  public:
-  // `on_work` is called when new pulls are queued or do_chores() has work.
+  // The `on_work` callback runs when there are new blocks to copy from other nodes, or when
+  // do_chores() has work.
   Agent(AgentOptions given, std::function<void()> on_work, Nanos now)
       : options(std::move(given)),
         node(*options.node),
@@ -51,8 +54,8 @@ class Agent {
   Agent(const Agent&) = delete;
   Agent& operator=(const Agent&) = delete;
 
-  // Does slow background work, which must stay off the reporter threads because puts wait for
-  // those. Returns when to call it again.
+  // Does slow background work, and returns the time at which to call it again. This work must not
+  // run on the threads that report to the masters, because puts wait for those reports.
   Nanos do_chores(Nanos now) {
     const Nanos next = restoration.advance(now);
     orders.list_blocks(now);
@@ -64,8 +67,9 @@ class Agent {
     if (!restoration.is_reported()) return "it does not serve its restored blocks yet";
     return node.replication().draining() ? "draining" : "";
   }
-  // Removes the blocks that an operator's drain has moved, so that a restart does not restore
-  // duplicates from the SSD. Returns whether any block may outlive this process.
+  // Prepares for shutdown, and returns whether any block may outlive this process. Blocks that an
+  // operator's drain has moved to other nodes are removed, so that a restart does not restore
+  // duplicates from the SSD.
   // REQUIRES: no server uses the node.
   bool prepare_stop(Nanos now);
 

@@ -26,8 +26,9 @@ class MatchRelay {
       if (to != from) waiting_[to][from] = {shared, now};
     }
   }
-  // Returns the counts queued for master `to`. Stale counts are dropped, because their sender may
-  // have exited, or may have reconnected under the index `to`.
+  // Returns the other masters' statistics that are queued for the master with index `to`. Old
+  // entries are dropped, because the master that sent them may have exited, or may have reconnected
+  // and now be the recipient itself.
   std::vector<wire::MasterMatches> take(size_t to, Nanos now) {
     std::vector<wire::MasterMatches> all;
     const std::lock_guard lock(mutex_);
@@ -40,8 +41,8 @@ class MatchRelay {
     return all;
   }
 
-  // Queues prompts for the leader. If the queue overflows, as without a leader, the oldest are
-  // dropped.
+  // Queues prompts to be forwarded to the leading master. If the queue overflows, for example while
+  // there is no leader, the oldest prompts are dropped.
   void add_prompts(std::vector<wire::Prompt> prompts) {
     const std::lock_guard lock(mutex_);
     for (wire::Prompt& prompt : prompts)

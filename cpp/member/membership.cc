@@ -26,8 +26,9 @@ class Membership::MasterLink {
   MasterLink& operator=(const MasterLink&) = delete;
 
   const std::string& name() const { return name_; }
-  // Asks the thread to stop, without waiting for it. If `stays` has a value, the thread sends a
-  // final report. Only the first call has an effect.
+  // Asks the thread to stop, without waiting for it. Unless the argument is nullopt, the thread
+  // sends a final report that says whether the node stays in the cluster. Only the first call has
+  // an effect.
   void end(std::optional<bool> stays) {
     if (stopping_.exchange(true)) return;
     stays_ = stays;

@@ -18,8 +18,12 @@ class Membership {
     std::vector<Address> masters;
     Token token;
     std::vector<Address> listen;  // The node's server is bound to these addresses.
-    std::string advertise;  // If `advertise` is empty, each join picks an address from `listen`.
-    Fabrics nics{};         // Pulls share these RDMA NICs with the node's server.
+    // The node gives this address to the masters. If it is empty, one of the listen addresses is
+    // used.
+    std::string advertise;
+    // Blocks are copied from other nodes through these RDMA NICs, which the node's server also
+    // uses.
+    Fabrics nics{};
   };
   Membership(Options options, AgentOptions agent);
   // Reports to the masters that the node is stopping. REQUIRES: the node's server has stopped.
@@ -29,8 +33,8 @@ class Membership {
 
   const char* why_unready() { return agent_.why_unready(); }
   std::vector<size_t> outdated_disks() const { return agent_.restoration.outdated_disks(); }
-  // Has other nodes copy the DRAM blocks that would be under-replicated without this node, and
-  // waits for that until `deadline`.
+  // Drains the node, and waits until the drain ends or `deadline` passes. Other nodes copy the DRAM
+  // blocks that would have too few replicas once this node is gone.
   wire::DrainProgress drain(Nanos deadline);
 
  private:

@@ -1,8 +1,10 @@
-// MembershipLease tracks until when a node can be sure that it is still a member, and so has missed
-// no upsert (values/upsert_counter.h). The masters' replies renew the lease.
+// MembershipLease is a lease that the masters renew with each reply to a node. While it is valid,
+// the node knows that it still belongs to the cluster, and therefore that no client has overwritten
+// a block without notifying it (values/upsert_counter.h).
 //
-// One reply is enough if its master knows the current namespace versions. A master without etcd may
-// be cut off together with this node, so in that case every master has to reply.
+// A reply from a single master renews the lease if that master's state is up to date. A master that
+// has lost contact with etcd may be on the same side of a network partition as this node, so its
+// reply counts only if all other masters reply too.
 // All methods are thread-safe.
 #pragma once
 

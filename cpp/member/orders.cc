@@ -96,7 +96,8 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.drains_all = drain.scope == Replicas::Scope::kAll;
   delta.hot_room_bytes = pulls_.hot_room_bytes();
   const std::lock_guard lock(mutex_);
-  // Block accesses go to the leader or, if there is none, to a standby, which also forwards them.
+  // Report block accesses to the leading master, or to a standby if there is no leader. Either one
+  // forwards them to the other nodes that hold the same blocks.
   if (node_.blocks().uses.is_on() && leader_.value_or(master) == master) {
     node_.blocks().uses.take(std::min(node_.load(now).eviction_age, instructions_.eviction_age_min),
                              now, &delta);

@@ -32,8 +32,8 @@ class Orders {
 
   // Returns the replication part of the next report. Standby masters get only some of its fields.
   wire::CopyDelta delta(size_t master, Nanos now);
-  // Applies a master's reply, and returns true if there are new pulls or a scan to prepare. `drain`
-  // is the drain number that the report carried.
+  // Applies a master's reply to a report. Returns true if there are new blocks to copy or a replica
+  // scan to prepare. `drain` identifies the drain that was running when the report was sent.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
   bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
@@ -64,12 +64,13 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};  // terms_ has the latest term from each master.
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // Changes of leader are counted, because two leaders may use the same order and scan numbers.
+  // This counts the changes of leader. Two leaders may use the same id for a copy order or replica
+  // scan, so the id alone is ambiguous.
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // The leader's latest instructions are kept here, without their orders.
   wire::CopyInstructions instructions_;
-  // The previous leader's count is kept while there is no leader.
+  // The leading master supplies this count. While there is no leader, the last value is kept.
   uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;
 };

@@ -24,7 +24,8 @@ class PayloadReceiver {
   PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
       : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
-  // Queues a destination range. If the range ends a checksummed part, `part` is that part's index.
+  // Queues a memory range to receive into. Blocks are checksummed in parts: if this range completes
+  // a part, pass that part's index as `part`.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
     while (!memory.empty() && ok_) {
       const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
@@ -79,9 +80,9 @@ class PayloadReceiver {
   bool ok_ = true;
 };
 
-// Returns the RDMA reads that fill `pieces`, and consumes their sources from the front of
-// `extents`.
-// REQUIRES: the extents have at least as many bytes as the pieces.
+// Returns the RDMA reads that copy the remote ranges in `extents` into the local buffers in
+// `pieces`. The bytes used are removed from the front of `extents`.
+// REQUIRES: `extents` has at least as many bytes as `pieces`.
 std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
   std::vector<RemoteMemory::Piece> reads;
   while (!(pieces = skip_front(pieces, 0)).empty()) {
@@ -95,8 +96,9 @@ std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<
   return reads;
 }
 
-// Chooses the local NIC for a pull as a client on this host would. Once every address of the source
-// has failed that way, the choice is left to the kernel's routing.
+// Chooses the local NIC for connecting to the source node, by the same rules that clients use.
+// After all of that node's addresses have failed once, the kernel's routing chooses the NIC
+// instead.
 Via via_for(const Pulls::Pull& pull) {
   if (pull.failovers >= pull.order.paths.size()) return {};
   std::vector<Address> addresses;

@@ -1,6 +1,6 @@
-// Puller does the I/O for the copies that Pulls schedules. It requests blocks from the source node,
-// and receives them directly into their slots over TCP or RDMA.
-// A Puller owns its connections to the sources, and is not thread-safe.
+// Puller does the I/O for copying blocks from other nodes, as scheduled by the Pulls class. It
+// requests the blocks, and receives them directly into the pool over TCP or RDMA.
+// A Puller owns its connections to the other nodes, and is not thread-safe.
 #pragma once
 
 #include <map>
@@ -12,8 +12,8 @@ namespace kvstore {
 
 class Puller {
  public:
-  // If `nics` is not empty, RDMA is used with sources that offer it. Setting `ending` cancels
-  // waits.
+  // If `nics` is not empty, blocks are read by RDMA from the nodes that support it. Setting the
+  // `ending` flag interrupts any blocking call.
   Puller(Agent& agent, Token token, Fabrics nics, const std::atomic<bool>& ending)
       : agent_(agent), token_(std::move(token)), nics_(std::move(nics)), ending_(ending) {}
 

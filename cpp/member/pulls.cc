@@ -6,7 +6,8 @@
 
 namespace kvstore {
 
-// Clients are waiting for hot blocks and requested copies, so those go before repairs and drains.
+// Copies of hot blocks and copies that a client requested are urgent, so they are queued ahead of
+// the background copies for re-replication and drains.
 void Pulls::add(std::vector<wire::Order> orders) {
   const auto can_wait = [](const Pull& pull) {
     return pull.order.reason <= wire::CopyReason::kDrain;
@@ -57,8 +58,8 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     Pull pull = std::move(queue_.front());
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
-    // A recently removed key fails the order, so that the master retries after its tombstone
-    // expires.
+    // A recently removed key cannot be stored again until its tombstone expires. Report the copy
+    // order as failed, so that the master retries it later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
@@ -95,9 +96,9 @@ bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payl
   return bytes == payload_bytes;
 }
 
-// A pull waits for space only while the pool is still being populated or SSD writes are backlogged.
-// The order fails only if that wait times out. It is not a failure if a full node refuses a block
-// for being too old.
+// If there is no space for the block, the copy waits only if space is about to appear: the pool's
+// pages are still being faulted in, or SSD writes are backlogged. The copy order fails if that wait
+// times out. A full node may also skip a block as too old to keep, which is not a failure.
 Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
@@ -125,8 +126,9 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that a recent removal's tombstone refused the block. A repair retries until the
-  // tombstone expires, but a drain cannot wait that long.
+  // kMiss means that the key was removed recently and still has a tombstone. Count that as a
+  // failure, so that the master retries later. A drain skips the block instead, because it cannot
+  // wait for the tombstone to expire.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
@@ -152,7 +154,8 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);
   }
-  // Each address is tried twice: first through its matching NIC, then by the kernel's route.
+  // Each address of the source node is tried twice: first through the local NIC chosen for that
+  // address, and then through whichever NIC the kernel picks.
   const bool fails_over = end == End::kPathFailed && pull.has_other_paths() &&
                           ++pull.failovers < 2 * pull.order.paths.size();
   if (fails_over) ++path_turn_;

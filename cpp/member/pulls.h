@@ -23,7 +23,8 @@ class Pulls {
 
   void add(std::vector<wire::Order> orders);
   void forget();  // Drops all orders and results when the leader changes.
-  // Returns the finished orders. Their blocks are committed, so the next report includes them.
+  // Returns the finished copy orders. The copied blocks are already committed, so they will appear
+  // in the node's next report.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 
@@ -60,7 +61,8 @@ class Pulls {
   // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  // forget() increments the generation, so that end() ignores a pull from before it.
+  // forget() increments this counter, so that end() can recognise and ignore a copy that started
+  // before the forget() call.
   uint64_t generation_ = 0;
   // This counter selects one of a source's addresses, and advances with each failover.
   size_t path_turn_ = random_id().low >> 1;

@@ -9,7 +9,8 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBurstShare = 64;
-// Reports are kept small, because the master's thread answers no match while it applies one.
+// Reports are kept small, because a master thread cannot answer prefix matches while it is applying
+// a report.
 constexpr size_t kKeysInMessage = 16384;
 
 // Splits the changes into messages of bounded size. One stripe's resync may span several messages.
@@ -114,7 +115,8 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
 Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
-    // Wake the waiting puts, because the remaining masters may have acknowledged their reports.
+    // Puts wait until the connected masters have acknowledged their blocks. Wake them, because this
+    // master may have been the last one that they were waiting for.
     agent_.options.on_reported();
     node_.blocks().change_log.resync(index_);
   }
@@ -167,12 +169,13 @@ Nanos Reporter::pause() const {
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
-  // The master must see a copied block before it sees that the order is done. The delta with the
-  // finished orders is therefore taken before the block changes, and sent after them.
+  // The master must learn of a copied block before it learns that the copy order is done. So
+  // collect the finished orders before collecting the changed blocks, but send the orders last.
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // `restoring` is reported for one extra round, so that the master has all restored blocks first.
+  // After a restart, keep the `restoring` flag set for one more round of reports. The master then
+  // knows all restored blocks by the time it sees the flag cleared.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -204,7 +207,8 @@ void Reporter::begin_round(Nanos now) {
   sent.unsent.back().applied = std::move(applied);
 }
 
-// Returns the missed removals that this node has applied, and that a crash can no longer undo.
+// Returns the ids of the deferred block removals that can be acknowledged to the master, because
+// this node has applied them and a crash can no longer undo them.
 std::vector<uint64_t> Reporter::take_durable_removals() {
   auto& waiting = connection_.unacknowledged;
   const auto durable = std::ranges::partition(
@@ -281,16 +285,17 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // A preserved pool is reported as an empty disk, so that clients of every version know that the
-    // node's blocks can survive a restart.
+    // A DRAM pool that survives restarts is reported as if it were an empty disk. That way, even
+    // old clients know that the node's blocks can come back after a restart.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// Returns true if usage must be reported now: a pin is waiting for the cluster's quota totals, or
-// puts have filled 1/kBurstShare of the pool since the last usage report.
+// Returns true if the node must report its usage now. That is the case if a pin request needs fresh
+// cluster-wide totals for its quota check, or if puts have filled 1/kBurstShare of the pool since
+// the last usage report.
 bool Reporter::uses_are_urgent() {
   const uint64_t wanted = node_.report_rounds().uses_wanted();
   const uint64_t committed =

@@ -32,8 +32,9 @@ class Reporter {
   // Returns why the master refused the node, or an empty string if the node has joined.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 
-  // Returns the next report, or nullopt at the end of a round. The next round is due after pause(),
-  // or as soon as a request waits for it (node/report.h).
+  // Returns the next report, or nullopt once all pending changes have been sent. After nullopt,
+  // call again when pause() has elapsed, or earlier if a request is waiting for a report
+  // (node/report.h).
   std::optional<wire::Report> next_report(Nanos now);
   // Applies a reply. Returns false if the master does not know this node, which must then rejoin.
   bool on_reply(wire::Reported reply, Nanos now);
@@ -41,8 +42,9 @@ class Reporter {
 
   // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
   Nanos on_lost(const std::string& error, Nanos now);
-  // Returns the report to send at shutdown. With `stays`, the node remains a member with no indexed
-  // blocks, because a restart may bring its blocks back.
+  // Returns the report to send at shutdown. Pass true for `stays` if a restart may bring the node's
+  // blocks back. The master then keeps the node in the cluster, although lookups no longer find its
+  // blocks.
   wire::Report last_report(bool stays, Nanos now);
 
  private:
@@ -52,13 +54,15 @@ class Reporter {
     uint16_t version = 0;
     std::optional<uint64_t> round;
     std::deque<wire::Report> unsent;  // These reports remain to be sent in the current round.
-    bool resyncs = false;   // If set, a resync continues the round after `unsent` is empty.
-    wire::CopyDelta delta;  // The delta is sent with the round's last report.
+    // If set, the node is resending its full block list, and more reports follow the queued ones.
+    bool resyncs = false;
+    wire::CopyDelta delta;  // This replication status is sent with the last of the queued reports.
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;
     std::vector<wire::NamespaceUse> uses_reported;
-    // These ids identify the missed removals that the node has yet to acknowledge.
+    // These ids identify the deferred block removals that the node has received from the master but
+    // not yet acknowledged.
     std::vector<uint64_t> unacknowledged;
   };
   bool takes_plans() const;

@@ -23,13 +23,15 @@ Restoration::Restoration(Node& node, LogEvent log, Nanos now)
 
 bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   if (missed.empty()) return false;
-  // Hold the lock throughout, so that another master's reporter cannot skip a half-applied removal.
+  // Several masters may send the same block removal. Hold the lock throughout, so that a second
+  // thread cannot treat the removal as done while it is only half applied.
   const std::lock_guard lock(mutex_);
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // Keep an unpin, so that it can be applied again once the persistent pins have been restored.
+    // An unpin has no effect on persistent pins that are not restored yet. Save it, so that it can
+    // be applied again after the restore.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -96,8 +98,9 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
-// The membership id is omitted if any master has confirmed the node recently. A master that lacks
-// the node's record is then merely lagging, and must not make the node drop its blocks.
+// A master makes a node drop its blocks if the node sends a membership id but the master has no
+// record of the node. Omit the id if any master has confirmed the node recently, because a master
+// without the record is then merely out of date.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
@@ -151,7 +154,8 @@ Nanos Restoration::advance(Nanos now) {
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
-  // Repeat each unpin only once, because a retry could remove pins that were made since.
+  // Replay each saved unpin only once. A second replay could remove pins that clients have set
+  // since.
   for (wire::Missed& missed : undurable_) missed.unpins = false;
   lock.unlock();
   const Nanos next = has_mark ? now + timing.member.join_again : kNever;

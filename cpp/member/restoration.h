@@ -21,25 +21,30 @@ class Restoration {
  public:
   Restoration(Node& node, LogEvent log, Nanos now);
 
-  // Applies removals that the node missed while it was away. Returns true if advance() has work.
+  // Applies the block removals that the node missed while offline. Returns true if the caller
+  // should now run advance().
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
-  // Returns true if advance() has work. `caught_up` means that the master has sent every clear and
-  // removal that the node has missed.
+  // Handles a master's reply, and returns true if the caller should now run advance(). `caught_up`
+  // means that the master has sent every namespace clear and block removal that the node missed.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
-  // Records the membership id and stale mark from a reply, and returns true if advance() has work.
-  // Call it before on_reply().
+  // Records what the master's reply confirms as persisted: the node's membership and its StaleMark
+  // (node/stale_mark.h). Returns true if the caller should now run advance(). Call this before
+  // on_reply().
   bool on_registered(const wire::Reported& reply, Nanos now);
-  // Sets the membership ids in `join`, by which a master detects that it erased the node's record.
+  // Fills in the membership ids of a Join request. They show a master that the node has been in
+  // this cluster before, even if the master has since erased the node's record.
   void describe(wire::Join* join, Nanos now) const;
-  // Returns the id of the stale mark (node/stale_mark.h) to report, or zero. The mark empties the
-  // disks of the node's next process, so this process ignores it when a master sends it back.
+  // Returns the id of the StaleMark to report, or zero. A StaleMark asks the masters to have this
+  // node's disks emptied if the node restarts (node/stale_mark.h). The resulting order is meant for
+  // the next process, so the current process ignores it.
   uint64_t stale_mark();
   // Does the pending work, which may block on the SSD. Returns when to call it again.
   Nanos advance(Nanos now);
 
   // Records the ids of disks that a master has found to be outdated clones. The node must stop.
   void on_outdated(std::span<const uint64_t> disks);
-  std::vector<size_t> outdated_disks() const;  // Returns indices into Tier::ids().
+  // Returns the disks that a master has found to be outdated clones, as indices into Tier::ids().
+  std::vector<size_t> outdated_disks() const;
 
   bool is_durable(uint64_t missed) const;
   bool is_reported();  // Returns true once all restored blocks have been reported to the masters.
@@ -57,7 +62,8 @@ class Restoration {
   std::atomic<bool> is_reported_;
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
-  // durable_ maps the id of each applied removal to whether it would survive a crash.
+  // durable_ has an entry for each deferred block removal that the node has applied. The value is
+  // true once the removal would survive a crash.
   std::map<uint64_t, bool> durable_;
   std::vector<wire::Missed> undurable_;
   uint64_t membership_id_ = 0, mark_seen_ = 0;

@@ -20,7 +20,8 @@ constexpr uint64_t kSinkBytes = uint64_t{1} << 20;
 constexpr uint64_t kFlushBytes = uint64_t{4} << 20;
 // A connection yields to the others in its loop after moving this many bytes.
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;
-// Each message is charged this much against kTurnBytes, so that small messages also yield.
+// Each message counts as this many extra bytes towards kTurnBytes, so that a connection with many
+// small messages also yields to the others.
 constexpr uint64_t kMessageTurn = uint64_t{64} << 10;
 constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
@@ -56,16 +57,17 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // Release the last reply's leases only if the client hung up. If the server is closing the
-  // connection, the client may have received the reply and still be reading a zero-copy view.
+  // If the client hung up, it missed the last reply, so release the leases granted in that reply.
+  // Keep them if the server is the one closing the connection, because the client may then still be
+  // reading the leased blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool was_over = over();
-  // After a failover the client resends its data. The connection therefore counts as ended only
-  // once any RDMA read into its slots has finished.
+  // Do not report the connection as ended while an RDMA transfer is still writing the client's data
+  // into the pool. A client that fails over would resend the data, and race with that transfer.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -78,9 +80,9 @@ Connection::~Connection() {
   if (ended) parts_.sweep();
 }
 
-// Logs a client that hung up during the handshake. Before wire version 3, that is the only sign of
-// a wrong token. On a Unix socket it is normal, because clients try a remote node's socket path
-// locally and may reach a different node.
+// Logs that a client hung up during the handshake. For clients older than wire version 3, a hang-up
+// is the only sign of a wrong token. On a Unix socket it is harmless: clients try each node's
+// socket path on their own host, and hang up if a different node answers.
 void Connection::log_unfinished_handshake() {
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
@@ -147,7 +149,7 @@ bool Connection::advance(Nanos now) {
     Step step = Step::kOn;
     if (sending_) {
       step = flush(&turn);
-      // Let epoll announce the next request, which saves an empty read after every reply.
+      // Return to epoll after a reply, because reading the socket now would usually find nothing.
       if (step == Step::kOn && input_.empty() && !stopping_) return true;
     } else if (again_ != nullptr || slow_) {
       return true;
@@ -206,7 +208,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // New input shows that the client got the last reply, unless the input may be a failover Ping.
+  // New input normally proves that the client received the last reply. That does not hold for a
+  // client that can fail over, which may send a Ping while it is still waiting.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -215,8 +218,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   return Step::kOn;
 }
 
-// Consumes input. Only the next receive() compacts the buffer, since one read may bring many
-// messages.
+// Marks input bytes as consumed. Compacting the buffer is left to the next receive(), so that it
+// happens once per read instead of once per message.
 void Connection::use(size_t bytes) {
   used_ += bytes;
   if (used_ < input_.size()) return;
@@ -243,7 +246,8 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   }
   const size_t whole = wire::kHeaderBytes + header_->body_bytes;
   if (waiting().size() < whole) return receive(turn);
-  // Close without a refusal, so that a client that has a newer token reconnects automatically.
+  // If the token has expired, close the connection without an error reply. The client then
+  // reconnects automatically, and succeeds if it has a newer token.
   if (token_expired(now)) return Step::kOver;
   wire::FrameHeader header = *header_;
   header.version = version_;
@@ -347,8 +351,9 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   };
 }
 
-// The challenge also includes a proof for the tenant's last revoked token, so that a client with
-// that token continues the handshake and learns why it is refused.
+// Builds the Challenge, in which the server proves that it knows the token. A proof for the
+// tenant's last revoked token is included too. Otherwise a client with that token would abort the
+// handshake, and never learn that its token was revoked.
 Reply Connection::challenge() {
   credentials_seen_ = parts_.credentials.changes();
   secrets_ = parts_.credentials.accepted(hello_.tenant);
@@ -466,7 +471,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   request_type_ = header.type;
   request_at_ = monotonic_now();
-  // The server lists the sessions itself, for nodes and masters alike.
+  // A request to list the sessions is answered here, since it is the same for nodes and masters.
   if (header.type == wire::Type::kSessions) {
     send(body.empty() && header.payload_bytes == 0
              ? reply_with(parts_.peers.list(*peer_, now))

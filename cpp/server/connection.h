@@ -57,7 +57,8 @@ struct ServerParts {
   std::function<void(uint64_t connection, std::function<std::optional<Reply>()> work)> run_slowly;
   // `watch` arranges for the peer's session to end when its process dies.
   std::function<void(const std::shared_ptr<Peer>&)> watch;
-  // `sweep` makes all loops close the connections that were severed or whose session has ended.
+  // This callback makes all event loops close their obsolete connections: those that a client has
+  // abandoned in a failover, and those whose session has ended.
   std::function<void()> sweep;
 };
 
@@ -136,8 +137,8 @@ class Connection {
   Descriptor socket_;
   ServerParts& parts_;
   const std::string from_;  // from_ is the peer's address.
-  // secrets_ holds all accepted tokens during the handshake, and then the one that the client
-  // proved.
+  // During the handshake, secrets_ holds all valid tokens. Afterwards it holds only the token with
+  // which the client authenticated.
   std::vector<std::string> secrets_;
   // The tenant's last revoked token is kept during the handshake, to explain a refusal.
   std::string revoked_secret_;
@@ -155,11 +156,13 @@ class Connection {
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
-  // A client can fail over if the server has several addresses, or if the client has several NICs.
-  // In the second case the client starts with a Ping, which sets this flag.
+  // This flag is set if the client can fail over to another network path. That is the case if the
+  // server has several addresses, or if the client has several NICs, which it signals with an
+  // initial Ping.
   bool may_fail_over_ = !parts_.paths.empty();
   PathCounters* path_ = nullptr;  // path_ is null until a Ping identifies the connection's path.
-  // last_ records the last request served, for a client that fails over to another connection.
+  // last_ records the last request served. After a failover, the client uses it to learn whether
+  // its request took effect.
   wire::Severed last_{0, 0, {}};
 
   bool unfinished_ = false;
@@ -175,11 +178,13 @@ class Connection {
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // A worker thread keeps this pointer alive while it reads into slots for a Fetch. The destructor
-  // stores cleanup in it that must wait for that read.
+  // This pointer is valid while a worker thread reads a put's data by RDMA. If the connection
+  // closes meanwhile, ~Connection() stores its cleanup here, so that the cleanup runs after the
+  // read.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
-  std::function<void()> unheard_;  // unheard_ is the Reply::unheard callback of the last reply.
+  // This callback undoes the last reply's leases if the client turns out to have missed that reply.
+  std::function<void()> unheard_;
   // A Loan keeps the slots of a sent reply from being reused until the client confirms receipt.
   struct Loan {
     uint64_t request;

@@ -16,8 +16,9 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// Returns the size of one registered piece: a sixteenth of the pool, capped at 1 GiB, but large
-// enough that there are at most wire::kPiecesMax pieces.
+// The pool is registered for RDMA in equal pieces, and this returns their size. A piece is a
+// sixteenth of the pool or 1 GiB, whichever is smaller. It is enlarged if there would be more than
+// wire::kPiecesMax pieces.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -31,7 +32,8 @@ const Result* if_made(const std::shared_future<Result>& future) {
   return made ? &future.get() : nullptr;
 }
 
-// Starts `make` on a thread at the first call, and returns its result once there is one.
+// The first call starts make() on a background thread. Calls return null until make() has finished,
+// and its result from then on.
 template <class Result, class Make>
 const Result* when_made(std::shared_future<Result>& future, Make make) {
   if (!future.valid()) future = std::async(std::launch::async, std::move(make));
@@ -71,7 +73,7 @@ Exposure::Exposure(std::shared_ptr<Node> node, Fabrics nics)
 
 Exposure::~Exposure() {
   ending_.store(true);
-  ports_.clear();  // Destroying the futures waits for the registration threads.
+  ports_.clear();  // This blocks until the threads that register memory for RDMA have finished.
   for (const auto& nic : nics_) nic->has_pool.store(false);
 }
 
@@ -88,7 +90,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // Adds a port's remote keys to the reply, and returns the whole-pool key that older clients need.
+  // Adds one NIC's RDMA remote keys to the reply. For an older client, which needs a single key for
+  // the whole pool, it also returns that key.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });
@@ -124,8 +127,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
 
 Exposure::Regions Exposure::lend(Fabric& fabric, bool in_pieces) const {
   const std::span<uint8_t> pool(node_->segment().data(), node_->segment().bytes());
-  // Wait until the pool is populated. Otherwise the registration would fault its pages in, on this
-  // thread's NUMA node and regardless of memory pressure.
+  // Wait until the node has faulted in all of the pool's pages. Otherwise RDMA registration would
+  // fault them in itself, on this thread's NUMA node and regardless of memory pressure.
   while (node_->pool().capacity_bytes() < pool.size() && !ending_.load())
     std::this_thread::sleep_for(kLookAtPool);
   const std::string who = fabric.nic().empty() ? "UCX" : "the NIC " + fabric.nic();

@@ -1,13 +1,14 @@
 // Exposure registers a node's pool with each NIC in the background, so that UCX clients can read
 // the pool by RDMA.
 //
-// The pool is registered in pieces, because some NICs refuse regions above 2 GiB, and because a
-// registration blocks all other calls into that NIC's library. Clients before wire version 4
-// support only one remote key per NIC, so the first of them triggers a second registration of the
-// whole pool.
+// The pool is registered for RDMA in pieces, because some NICs refuse regions above 2 GiB, and
+// because registering blocks all other calls into the NIC's library. Clients older than wire
+// version 4 need a single remote key, so when one connects, the pool is registered again as one
+// region.
 //
-// All methods are thread-safe and non-blocking, and each registration runs on its own thread. An
-// Exposure owns the registered regions. Its UCX ports do not check tokens.
+// All methods are thread-safe and non-blocking, because each RDMA memory registration runs on its
+// own thread. An Exposure owns the registered regions. Connections to its UCX ports are not
+// authenticated.
 #pragma once
 
 #include <atomic>
@@ -26,18 +27,19 @@ namespace kvstore {
 
 class Exposure {
  public:
-  // Opens the NICs, which register the pool once it is populated. On failure, returns null and sets
-  // `error`.
+  // Opens the RDMA NICs. The pool is registered with them in the background, once its pages are
+  // faulted in. On failure, returns null and sets `error`.
   static std::shared_ptr<Exposure> open(std::shared_ptr<Node> node, std::string* error);
   ~Exposure();
   Exposure(const Exposure&) = delete;
   Exposure& operator=(const Exposure&) = delete;
 
   const Fabrics& nics() const { return nics_; }  // Returns the node's RDMA NICs, if any.
-  // Returns the fabric for the NIC index in a Fetch request, or null if that fabric is not open.
+  // Returns the UCX context (Fabric) of the NIC with this index, or null if it is not open.
   std::shared_ptr<Fabric> fabric(uint8_t nic);
-  // Returns the addresses and remote keys for a client, and starts any registration that they need.
-  // Returns nullopt if the caller must ask again later.
+  // Returns the UCX addresses and remote keys with which a client can read the pool. If the pool is
+  // not registered for RDMA yet, this starts the registration and returns nullopt, and the caller
+  // must retry.
   std::optional<wire::Reached> reach(bool by_nic, bool in_pieces);
 
   std::atomic<unsigned> num_probes{0};  // num_probes counts the clients' RDMA probes in progress.
@@ -48,7 +50,8 @@ class Exposure {
     std::shared_ptr<Fabric> fabric;
     std::string why;
   };
-  // The list of regions is empty if the NIC refused the registration.
+  // Regions lists the pool's RDMA memory regions on one NIC. It is empty if registering them
+  // failed.
   using Regions = std::vector<std::unique_ptr<Fabric::Region>>;
   struct Port {
     std::shared_future<Regions> pieces, whole;
@@ -62,11 +65,12 @@ class Exposure {
   const uint64_t piece_bytes_;
   std::atomic<bool> ending_{false};
   std::mutex mutex_;
-  // mutex_ guards the fields below. In the general fabric, UCX chooses the device. It serves
-  // clients of release 0.2 and clients without an RDMA NIC. It registers the pool a second time, so
-  // a node with NICs opens it only on demand.
+  // mutex_ guards the fields below.
+  // general_ is a UCX context that is not bound to one NIC. It serves clients of release 0.2 and
+  // clients without an RDMA NIC. Using it means registering the pool once more, so a node with RDMA
+  // NICs opens it only on demand.
   std::shared_future<Opened> general_;
-  std::vector<Port> ports_;  // Each NIC has one port, and the general fabric has the last.
+  std::vector<Port> ports_;  // ports_ has one entry per NIC, plus a last one for general_.
 };
 
 }  // namespace kvstore

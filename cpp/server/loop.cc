@@ -240,8 +240,8 @@ void Loop::accept_all(Descriptor& listener) {
   bool exhausted = false;
   while (auto socket = accept_from(listener.fd(), &exhausted)) accepted_(std::move(*socket));
   if (!exhausted) return;
-  // Descriptors have run out. Use the spare to accept and close one connection, so that its client
-  // fails at once instead of waiting.
+  // The process is out of file descriptors. Close the one kept in reserve, so that one connection
+  // can be accepted and closed. That client then fails at once instead of hanging.
   spare_.reset();
   const bool refused = accept_from(listener.fd(), &exhausted).has_value();
   parts_.counters.refused.fetch_add(1);
@@ -249,7 +249,8 @@ void Loop::accept_all(Descriptor& listener) {
   try {
     spare_ = std::make_unique<Event>();
   } catch (const std::system_error&) {
-    spare_ = nullptr;  // Without a spare, the next client waits in the listen backlog.
+    // With no file descriptor in reserve, the next client has to wait in the listen backlog.
+    spare_ = nullptr;
   }
   if (refused) return;
   accept_again_ = monotonic_now() + timing.server.accept_pause;

@@ -33,7 +33,8 @@ class Loop {
   void look_again() {
     if (any_parked_.load()) wake_.signal();
   }
-  void sweep();  // Closes the connections that were severed or whose session has ended.
+  // Closes the connections that a client has abandoned in a failover, or whose session has ended.
+  void sweep();
   // Stops accepting connections, and closes each open one after its current request.
   void stop();
   // Returns true once all connections have closed after stop(), or false at the deadline.
@@ -58,7 +59,8 @@ class Loop {
   const std::function<void()> closed_;
   Descriptor epoll_;
   Event wake_;
-  // This spare descriptor is closed when descriptors run out, to accept and refuse a connection.
+  // This file descriptor is held in reserve. If the process runs out of descriptors, closing it
+  // lets the loop accept a waiting connection in order to refuse it.
   std::unique_ptr<Event> spare_;
   std::vector<Descriptor> listeners_;
   struct Served {

@@ -18,7 +18,8 @@ struct PathCounters {
   std::atomic<uint64_t> bytes_in{0}, bytes_out{0}, failures{0};
   // Until this time, further failures of the path are counted but not logged.
   std::atomic<Nanos> quiet_until{0};
-  // A path is down from a client's failure report until the next byte arrives over it.
+  // This flag is set when a client reports that the network path has failed, and cleared when data
+  // arrives over the path again.
   std::atomic<bool> down{false};
 };
 
@@ -29,8 +30,9 @@ class Trails {
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  // If the client has asked to sever this open connection, returns the last request whose reply the
-  // client received. Otherwise returns nullopt.
+  // A client that fails over asks the server to close (sever) its old connection. If that is
+  // pending for `connection`, returns the id of the last request whose reply reached the client.
+  // Otherwise returns nullopt.
   std::optional<uint64_t> severed(uint64_t connection) const;
   // Returns the last request served on a closed connection, or nullopt while it is still open.
   std::optional<wire::Severed> outcome(uint64_t connection) const;

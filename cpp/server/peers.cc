@@ -11,7 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// An expired namespace leaves little state behind, so a tenant's namespace limit resets every day.
+// A tenant may open a limited number of namespaces per day. A lifetime limit is not needed, because
+// idle namespaces expire and leave little state behind.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
@@ -57,8 +58,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     const std::shared_ptr<Peer> known = at->second;
     const bool same =
         known->id == hello.session && known->digest == digest && known->tenant == hello.tenant;
-    // The secret session id identifies the client. To resume a shared-memory session, the client
-    // must also be the same process, because its grants and views are released when that process
+    // The secret session id identifies the client. Only the original process may resume a
+    // shared-memory session, because the server frees the session's pool memory when that process
     // dies.
     if (same && known->maps_memory && maps_memory && known->process.is(process) &&
         !dead(known->process)) {
@@ -117,8 +118,8 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
     peer.control = 0;
     peer.service->lost();
   }
-  // Check after every closed connection, because the client may have released its last lease over a
-  // data connection that outlived the control connection.
+  // Check whether the session can end, even if this was only a data connection. The client may have
+  // used it to release its last lease after the control connection was lost.
   if (peer.over.load() || peer.control != 0) return false;
   if (peer.maps_memory && !dead(peer.process) && !peer.service->end_if_idle()) return false;
   end(peer);

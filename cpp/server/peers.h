@@ -7,7 +7,7 @@
 // and still holds grants, views or pins. Its session lasts until it releases them over another
 // connection or its process dies, and the same process may resume it with a new control connection.
 //
-// All methods are thread-safe. The mutex comes before the sessions' own in the lock order.
+// All methods are thread-safe. Peers::mutex_ must be locked before any session's mutex.
 #pragma once
 
 #include <atomic>
@@ -38,7 +38,8 @@ struct Peer {
   const Id id;  // The session id is a secret shared with the client.
   const std::string digest;
   const std::unique_ptr<Service> service;
-  // A client maps the pool if it asked to, over a Unix socket, and its process could be identified.
+  // This flag is set if the client maps the pool as shared memory. The client must request that
+  // over a Unix socket, and the server must be able to identify its process.
   const bool maps_memory;
   std::string tenant;   // The tenant comes from the token, and is constant after Peers::enter().
   PeerProcess process;  // Peers::enter() sets the process once, for a client that maps the pool.
@@ -72,7 +73,8 @@ class Peers {
   std::shared_ptr<Peer> join(const Id& name);  // Returns the session with this id, or null.
   // Records that one of the peer's connections has closed. Returns true if that ends the session.
   bool lost(Peer& peer, uint64_t connection);
-  // Makes `to` the control connection. Returns false if `from` is not the current one.
+  // Replaces the session's control connection. Returns false if the current control connection does
+  // not have the id `from`.
   bool move_control(Peer& peer, uint64_t from, uint64_t to);
   void died(Peer& peer);  // Ends the session of a client whose process has died.
   void end_all();
@@ -82,15 +84,16 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // Names tracks the namespaces and part sizes that one tenant has opened. Both are limited per
-  // tenant, because a server has a finite number of each and never frees them entirely.
+  // This struct tracks the distinct namespaces and checksum granularities (part sizes) that one
+  // tenant has used. Both are limited per tenant, because the server's tables for them are finite
+  // and their entries are never fully freed.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
     Nanos since = 0;  // `since` is the start of the day-long period that `digests` covers.
   };
-  // Counts the namespace and part size against the tenant's limits, and returns false if they would
-  // exceed one. REQUIRES: mutex_ is held.
+  // Returns false if the namespace or the `part_bytes` value in `hello` would exceed the tenant's
+  // limit on distinct values. Otherwise records both. REQUIRES: mutex_ is held.
   bool may_name(const wire::Hello& hello, const std::string& digest);
 
   const OpenService open_;

@@ -25,8 +25,8 @@ constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Returns true if the blocks' checksums fit in one reply. The pool's size does not bound them,
-// because a request may repeat a key.
+// Returns true if the blocks' checksums fit in one reply. Even a small pool needs this check,
+// because a request may list the same key many times.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -37,7 +37,8 @@ Outcome too_many_parts() {
   return refused("more parts than one answer holds; ask for fewer blocks at once");
 }
 
-// Counts reads from other hosts, so that a block which a host reads often gets a replica there.
+// Counts the reads from other hosts, so that a block can be replicated to a host that reads it
+// often.
 void count_reads(Node& node, std::span<const BlockKey> keys, const LeaseBatch& leases,
                  uint64_t reader) {
   if (!node.replication().is_remote(reader)) return;
@@ -94,7 +95,8 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   const auto leases =
       context.store->lookup(message.keys, message.skip, message.run,
                             {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  // A cluster client sends its matches to the master, so the node counts its hits at the lookup.
+  // In a cluster, prefix matches go to the master and the node never sees them. The node therefore
+  // updates its hit counters here, when the client looks the blocks up.
   if (message.run && message.reader != 0) {
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
@@ -131,8 +133,9 @@ void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const ui
   }
 }
 
-// Builds a reply with the bytes `range` of the leased items [first_item, first_item + room.size()).
-// `done` is called when the slots are no longer needed.
+// Builds a reply that carries room.size() leased blocks, starting at index `first_item`. Only the
+// given byte range of each block is sent. The `done` callback runs once the reply no longer needs
+// the blocks' memory.
 Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
                 const std::vector<uint64_t>& room, ByteRange range, bool confirms,
                 std::function<void()> done) {
@@ -328,8 +331,9 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   if (message.owner != 0) context.store->session().set_pin_owner(message.owner);
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
-  // Under a pin quota, usage is synced with the master before and after the operation, so that a
-  // client's pins at this node already count when it reaches the next node.
+  // If the tenant has a quota on pinned bytes, sync its usage with the master before and after the
+  // operation. When the client goes on to pin blocks at another node, the pins made here then
+  // already count.
   const Tenant* const tenant = context.store->session().space().tenant.load();
   const bool pins_in_quota =
       tenant != nullptr && tenant->pinned.has_quota() &&
@@ -338,8 +342,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // An unpin is not durable while persistent pins are still being restored. That cannot be
-    // reported to a client before wire version 4.
+    // An unpin is not durable while the node is still restoring its persistent pins. Clients older
+    // than wire version 4 do not understand that result, so they are always sent success.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -497,7 +501,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // If the pool may outlive this process, each client gets its own descriptor of the pool.
+  // If the pool can survive a restart, each client gets its own file descriptor for it. A file lock
+  // on that descriptor shows the next node process whether the client still maps the pool.
   Descriptor data_;
 };
 
@@ -556,8 +561,9 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type])
     return refused("this message type is not a request to a node");
-  // Clients before wire version 3 get LRU eviction. They cannot flag the blocks that another policy
-  // must not evict early, such as those handed from prefill to decode.
+  // Use LRU eviction for clients older than wire version 3. Other policies may evict a new block
+  // early, and these clients cannot flag the blocks that must stay, such as those handed from
+  // prefill to decode.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

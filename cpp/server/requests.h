@@ -15,11 +15,12 @@ namespace kvstore {
 class Reader;  // Reader is defined in requests_ucx.cc.
 
 struct RequestContext {
-  std::shared_ptr<LocalTransport> store;  // The store runs operations on the client's behalf.
+  // `store` executes this client's operations on the node's blocks.
+  std::shared_ptr<LocalTransport> store;
   bool maps_memory = false;  // If set, the client copies blocks itself through shared memory.
   // A session may have this many blocks looked up and not yet released.
   uint64_t leases_max = uint64_t{1} << 20;
-  // The reader fetches the client's puts over UCX. It is null if the node runs without UCX.
+  // `reader` reads the data of a put from the client's memory over UCX. It is null without UCX.
   std::shared_ptr<Reader> reader = nullptr;
   // Only a trusted client, which has the cluster's token, gets zero-copy sends from the pool.
   bool trusted = false;

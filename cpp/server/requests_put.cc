@@ -22,8 +22,8 @@ bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   });
 }
 
-// Returns true if the blocks' checksums fit in one Commit message. This also bounds the memory that
-// a put with tiny parts can cost the node.
+// Returns true if the blocks' checksums fit in one Commit message. There is one checksum per
+// `part_bytes`, so this also keeps a tiny `part_bytes` from exhausting the node's memory.
 bool parts_fit(const std::vector<uint64_t>& lengths, uint64_t part_bytes) {
   uint64_t parts = 0;
   for (const uint64_t length : lengths) parts += (length - 1) / part_bytes + 1;
@@ -122,7 +122,8 @@ Outcome serve_reserve_more(const RequestContext& context, const wire::ReserveMor
 
 namespace {
 
-// Adds scratch memory that discards the payload of a block which was sent but got no slot.
+// Directs `bytes` of the payload into a scratch buffer. This discards a block that the client has
+// sent but the node will not store.
 void add_nowhere(uint64_t bytes, std::vector<Sink::Piece>* pieces) {
   thread_local std::vector<uint8_t> memory(wire::kInlineBytesMax);
   for (; bytes > 0; bytes -= pieces->back().memory.size())
@@ -191,9 +192,9 @@ Outcome serve_write(const RequestContext& context, const wire::Write& message,
 
 namespace {
 
-// Compares the client's checksums with those of the received bytes, or adopts them if the client
-// wrote through shared memory. Returns the indices of the blocks with a wrong or missing checksum,
-// which are not committed.
+// Verifies the received data against the client's checksums. If the client wrote through shared
+// memory, its checksums are accepted unchecked. Returns the indices of the blocks whose checksum is
+// wrong or missing. Those blocks are not committed.
 std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
                                      const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
@@ -228,7 +229,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // Refresh the load, because the master's reply may have brought new eviction hints.
+    // Recompute the node's load figures. They depend on the eviction hints, and the master may have
+    // sent new hints during the wait.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };
@@ -274,7 +276,7 @@ Outcome serve_put(const RequestContext& context, wire::Put message, const Arriva
       total != payload_bytes || payload_bytes > wire::kInlineBytesMax ||
       message.parts.size() != message.lengths.size())
     return refused("malformed Put");
-  message.attempt = {};  // An inline put needs no attempt id, since no later request refers to it.
+  message.attempt = {};  // A single-message put needs no id, since no later request refers to it.
   const auto grants = store.reserve(put_request(message, store), {});
   if (!store.session().begin_write(*grants)) return refused("the put's session has ended");
   Outcome outcome;

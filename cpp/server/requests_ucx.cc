@@ -13,8 +13,8 @@
 namespace kvstore {
 namespace {
 
-// Concurrent probes are limited, because each occupies a worker thread that puts and SSD reads
-// need.
+// At most this many clients may test their RDMA connection at once. Each test blocks a worker
+// thread, and puts and SSD reads need those threads too.
 constexpr unsigned kProbesMax = 8;
 
 }  // namespace
@@ -46,7 +46,7 @@ class Reader {
     node_->num_probes.fetch_sub(1);
     return status;
   }
-  // Fills the pieces from the client's memory.
+  // Reads the client's memory over UCX into the buffers in `pieces`.
   Io fill(std::span<const Sink::Piece> pieces, const wire::Fetch& message, Nanos most) const {
     const std::string client = this->client();
     const std::shared_ptr<Fabric> fabric = node_->fabric(message.nic);
@@ -118,7 +118,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    sink->full();  // The sink's own reply is discarded, because it lacks the checksums.
+    // Finish the write, but discard the reply that full() returns, because it lacks the checksums.
+    sink->full();
     return answer_with(fetched);
   });
 }

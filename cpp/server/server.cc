@@ -21,9 +21,9 @@ constexpr uint64_t kFirstConnection = uint64_t{1} << 32;
 
 }  // namespace
 
-// One I/O thread sends about 3 GB/s over TCP. Beyond four threads, half of the CPUs are left to the
-// inference engines. One worker thread promotes about 3 GB/s and waits for its disk half of the
-// time, while a disk delivers 7 to 14 GB/s, so each disk gets several workers.
+// An I/O thread sends about 3 GB/s over TCP. On large hosts, I/O threads get at most half of the
+// CPUs, which leaves the rest to the inference engines. Each SSD gets several worker threads: it
+// delivers 7 to 14 GB/s, but one worker reads only about 3 GB/s and waits half of the time.
 ServerThreads default_threads(unsigned cpus, size_t disks) {
   const size_t io =
       std::min<size_t>(cpus, std::clamp<size_t>(cpus / 2, kIoThreadsFew, kIoThreadsMax));

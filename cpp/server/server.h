@@ -32,14 +32,14 @@ ServerThreads default_threads(unsigned cpus, size_t disks);
 
 struct ServerOptions {
   std::vector<Address> listen;
-  // A node advertises these addresses to its clients. An empty list selects the `listen` addresses
-  // that belong to a specific NIC. A master passes nullopt.
+  // A node advertises these addresses to its clients. If the list is empty, the node advertises
+  // those of its listen addresses that belong to a specific NIC. A master passes nullopt.
   std::optional<std::vector<Address>> advertise;
   std::vector<std::string> nics;  // Clients read by RDMA through these NICs.
   Token token;
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
-  unsigned io_threads = 0;  // Zero derives the number from the CPUs that the process may use.
-  size_t disks = 0;         // The number of disks in the SSD tier sizes the worker pool.
+  unsigned io_threads = 0;  // If zero, the thread count is derived from the available CPUs.
+  size_t disks = 0;         // The number of SSDs determines the number of worker threads.
   uint32_t connections_max = 4096;
   uint32_t connections_of_a_peer = 64;
   Nanos hello = timing.server.hello;

@@ -30,11 +30,13 @@ struct Reply {
     if (version >= 5) body.insert(body.end(), wire5.begin(), wire5.end());
   }
   std::vector<std::span<const uint8_t>> payload;
-  std::function<void()> sent;  // `sent` is called once the payload has been sent or abandoned.
-  // `unheard` is called if the client hangs up without sending anything more, which means that it
-  // missed this reply. A client that has received such a reply never closes the connection next.
+  std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
+  // This callback runs if the client missed the reply. It is set only on replies that a client
+  // always follows with another message, so a hang-up without such a message means that the reply
+  // was lost.
   std::function<void()> unheard;
-  // If `lent` is set, `sent` is delayed until the client confirms receipt by a Ping or disconnects.
+  // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
+  // disconnects. The `sent` callback is delayed until then.
   bool lent = false;
   // If `file` is set, the payload is sent from it without a copy. `mapped` is the file's base
   // address.
@@ -68,8 +70,8 @@ struct Sink {
     bool ends_part;
   };
   std::vector<Piece> pieces;
-  std::function<Outcome()> full;  // `full` is called when the whole payload has arrived.
-  std::function<void()> broken;   // `broken` is called if the payload will never be complete.
+  std::function<Outcome()> full;  // This callback runs when the whole payload has arrived.
+  std::function<void()> broken;   // This callback runs if the payload will never be complete.
 };
 
 // SinkCursor tracks the write position in a Sink, and computes the checksums as bytes arrive.
@@ -92,9 +94,11 @@ class SinkCursor {
 struct Outcome {
   std::optional<Reply> reply;
   std::optional<Sink> sink;  // A sink is set if the payload must be received before the reply.
-  // If the reply is not ready yet, the connection polls `again` until it returns one.
+  // If the reply is not ready yet, the connection polls this callback until it returns a reply.
   std::function<std::optional<Reply>()> again;
-  bool slow = false;  // If set, `again` may block, and is called once on a worker thread.
+  // If `slow` is true, the `again` callback may block, so it is run once on a worker thread instead
+  // of being polled.
+  bool slow = false;
 };
 
 // A Service handles the requests of one client session. It must be thread-safe: each connection
@@ -106,7 +110,8 @@ class Service {
                         Nanos now) = 0;
   // Fills in the handshake's Welcome message, and returns the file descriptors to pass with it.
   virtual std::vector<int> welcome(wire::Welcome* welcome) const = 0;
-  // Handles the loss of the control connection, by releasing what the client held only for copying.
+  // Called when the session's control connection is lost. Releases the resources that the client
+  // held only while it was copying blocks.
   virtual void lost() = 0;
   // Ends the session and returns true, unless it holds resources that only the client can release.
   virtual bool end_if_idle() = 0;

@@ -32,8 +32,8 @@ REFUSAL: Final = (
 class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no types
     """Authenticates every gRPC call except health checks.
 
-    Callers on this host need a token only if `loopback` is set. `generation_of` returns how often a
-    tenant's token was revoked, or None if that is not known yet.
+    If `loopback` is false, callers on this host need no token. The `generation_of` callback returns
+    how many times a tenant's token has been revoked, or None if that is not known yet.
     """
 
     def __init__(
@@ -44,8 +44,8 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         self.refused = 0
 
     async def intercept_service(self, continuation: Callable[..., Any], details: Any) -> Any:
-        """Wraps a method's handler in the access check. The check cannot run here, because the
-        peer's address is available only from the call's context.
+        """Returns a handler that checks access and then calls the real one. The interceptor cannot
+        do the check itself, because gRPC gives the peer's address only to handlers.
         """
         handler = await continuation(details)
         if handler is None or details.method.startswith(HEALTH):

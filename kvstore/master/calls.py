@@ -132,8 +132,8 @@ class Calls:
         return {"generation": generation, "behind": reasons, "settled": self._master.settled()}
 
     async def _generation(self, tenant: str, least: int) -> dict[str, int]:
-        """Returns the generation of a tenant's token once it has reached `least`. The wait covers a
-        revocation that another master has just stored.
+        """Returns how many times a tenant's token has been revoked. First waits for that count to
+        reach `least`, because this master may not have read another master's revocation yet.
         """
 
         def reached() -> bool:
@@ -146,8 +146,8 @@ class Calls:
         return {"generation": self._master.generation(tenant) or 0}
 
     async def _forget(self, address: str) -> dict[str, int]:
-        """Removes a stopped node from the membership. A node that has just stopped still looks
-        alive, so this first waits until the node either becomes suspect or reports again.
+        """Removes a stopped node from the cluster. A node that has only just stopped still looks
+        alive, so this first waits until the node either times out or sends another report.
         """
 
         def named() -> list[Node]:

@@ -32,9 +32,9 @@ class Certificates:
         )
 
     def _renewed(self) -> grpc.ServerCertificateConfiguration | None:
-        """Returns a new TLS configuration if the files have changed and are valid. Otherwise
-        returns None to keep the current one, for example while the certificate is replaced but its
-        key is not yet.
+        """Returns a new TLS configuration if the files have changed and are valid, and otherwise
+        None, which keeps the current one. The files can be invalid midway through a renewal, when
+        the new certificate does not match the old key.
         """
         try:
             found = self._read()
@@ -65,7 +65,7 @@ class Certificates:
     def _check(self) -> None:
         """Validates the TLS files with `ssl`, because gRPC returns no error for unusable files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.set_ciphers("DEFAULT:@SECLEVEL=0")  # This check ignores the key's strength.
+        context.set_ciphers("DEFAULT:@SECLEVEL=0")  # Do not reject weak keys in this check.
         try:
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError:

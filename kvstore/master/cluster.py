@@ -33,7 +33,7 @@ class Node:
     slow: bool  # A node is marked slow if clients have recently avoided it.
     # The node has confirmed this many revocation updates; None means it predates wire version 3.
     revocations_seen: int | None
-    state: dict[str, Any]  # `state` has all fields of this class and of `Server.pool_state`.
+    state: dict[str, Any]  # This dict has the fields above, plus those of `Server.pool_state`.
 
 
 def members(master: _core.Master) -> list[Node]:

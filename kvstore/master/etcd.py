@@ -43,7 +43,7 @@ from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
 # These batch limits keep a transaction below etcd's maximum of 128 operations and 1.5 MiB.
-# A batch can exceed WRITE_BYTES by its last value, which has at most 0.5 MiB.
+# The last value added to a batch may take it over WRITE_BYTES, by at most 0.5 MiB.
 WRITES_MAX: Final = 100
 WRITE_BYTES: Final = 256 << 10
 
@@ -56,17 +56,18 @@ class EtcdState:
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        # `_writes` has the create revision and the count of etcd's `writes` key at the last sync.
+        # This is (create revision, count) of the write counter in etcd, as of the last sync.
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
         # This is a lower bound on the number of membership writes that etcd has applied.
         self._membership_writes = 0
-        # These flags record that etcd has lost data, until a successful sync reports the loss.
+        # These flags are set if etcd has lost data, and cleared once a sync has reported that.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
-        self._published = ("", 0)  # This master last wrote this lease and node count to etcd.
-        # This is the last time at which this master heard from as many nodes as any other master.
+        # This is the (etcd lease, node count) pair that this master last wrote to etcd.
+        self._published = ("", 0)
+        # This is the last time at which no other master reached more nodes than this one.
         self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
         # This master last wrote this record to its about/ADDRESS key in etcd.
@@ -115,7 +116,7 @@ class EtcdState:
         if not self._take_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
-        # Create the write counter if it is missing (as after 0.2), so that data loss is detectable.
+        # The write counter reveals data loss. Release 0.2 had none, so create it if it is missing.
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
@@ -184,7 +185,7 @@ class EtcdState:
             role = "leader" if leader and leader[0].get("lease") == lease else "standby"
             behind = not self._refusal and heard[lease] < max(heard.values())
             others.append(MasterStatus(address, version, role, behind))
-        # A silent master counts as missing only until the number of running masters has recovered.
+        # Stop listing a dead master as missing once a new master has taken its place.
         saw = {at: of.get("masters", 0) for at, of in records.items() if of["lease"] not in heard}
         silent = sorted(saw, key=lambda at: (-saw[at], at))
         missed = silent[: max([running, *saw.values()]) - running]
@@ -199,9 +200,9 @@ class EtcdState:
                 self._post("kv/deleterange", {"key": self._key(f"about/{address}")})
 
     def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
-        """Updates the cached membership from a read. Returns False if etcd has lost membership
-        writes. These writes have their own counter, because a master may make them before it has
-        detected that etcd was restored from a backup.
+        """Updates the cached node records from an etcd read. Returns False if etcd has lost writes
+        to those records. A separate write counter detects such a loss, because a master may write
+        node records before it notices that etcd was restored from a backup.
         """
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
@@ -226,7 +227,7 @@ class EtcdState:
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        # A lower write count means data loss, unless another master has already handled a restore.
+        # A lower write count means that etcd was restored; the first master to see it records that.
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
@@ -266,7 +267,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Write unless the stored value is greater; this form also covers a key that does not exist.
+        # Comparing a missing key always fails in etcd, so the write goes in the failure branch.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

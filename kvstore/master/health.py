@@ -22,7 +22,7 @@ from kvstore.daemon.health import (
 from kvstore.master.leadership import Leadership
 
 LOST_S: Final = 3600.0  # A node counts as lost for this long after its membership has expired.
-# A standby may see a node expire slightly early, because the leader's clock decides the timeout.
+# A node counts as expired after this fraction of the timeout, since masters time it differently.
 _NEARLY: Final = 0.9
 
 
@@ -34,7 +34,7 @@ class Losses:
     def __init__(self, strike_off_s: float) -> None:
         self._strike_off_s = strike_off_s
         self._joined_s: dict[str, float] = {}
-        # Both dicts map a node's address to its last report time and the cluster size at that time.
+        # Both dicts map a node's address to (time of its last report, cluster size at that time).
         self._silent: dict[str, tuple[float, int]] = {}
         self._lost: dict[str, tuple[float, int]] = {}
 

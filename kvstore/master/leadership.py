@@ -102,7 +102,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # A node that rejoins now either shows up in this sync or sees the new version.
+                # Sync again, to learn of nodes that rejoined before the new version was stored.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
@@ -155,8 +155,8 @@ class Leadership:
             raise StateUnavailable(self.trouble)
 
     async def _sync(self, state: State) -> None:
-        """Runs one sync, shielded from cancellation. Reads are incremental, so changes that a
-        cancelled sync had dropped would never be read again.
+        """Syncs with the state store once, shielded from cancellation. Each sync reads only what
+        has changed since the previous one, so cancelling it midway would lose changes for good.
         """
         await asyncio.shield(self._write_and_read(state))
 
@@ -233,7 +233,9 @@ class Leadership:
         self._changes_seen = seen
 
     async def _store_lost_generations(self, state: State) -> None:
-        """Writes back token revocations that storage has lost but this master or a node knows."""
+        """Rewrites any token revocations that the state store has lost. They are recovered from the
+        memory of this master and of the nodes.
+        """
         for tenant, generation in self._master.revocations()[1].items():
             if generation > self._generations.get(tenant, 0):
                 await self._wait_for(state.put_generation, tenant, generation)
@@ -267,8 +269,8 @@ async def _readable(descriptor: int, timeout_s: float) -> None:
 def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
     """Returns the quotas to write back after etcd has lost data.
 
-    If etcd's data is older than this master's, the `known` quotas replace it. Otherwise another
-    master has written since the loss, and only missing quotas are added.
+    `known` has the quotas that this master remembers. They overwrite those in etcd, unless another
+    master has written to etcd since the loss. In that case only the missing quotas are added.
     """
     if not synced.older:
         return {name: quota for name, quota in known.items() if name not in synced.quotas}

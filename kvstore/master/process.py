@@ -246,7 +246,7 @@ async def _run(
             log.write("warning", "node struck off", {"node": number, "address": address})
         watch.tick()
         log.write_events(())
-        # Sampling waits for the nodes' first reports, whose lifetime totals would show as a spike.
+        # Start the charts only after all nodes have reported, or their totals would draw a spike.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
 

@@ -52,7 +52,8 @@ class Quota:
 class Synced:
     """The result of reading the persistent state. Times are nanoseconds on the monotonic clock."""
 
-    versions: dict[bytes, int]  # Unchanged namespace versions may be omitted unless `whole` is set.
+    # Unless the `whole` flag is set, this may omit namespaces whose version has not changed.
+    versions: dict[bytes, int]
     quotas: dict[str, Quota]
     generations: dict[str, int]  # Only tenants whose token was revoked have a generation.
     term: int = 0
@@ -61,7 +62,7 @@ class Synced:
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.
-    # `older` means that etcd's data predates this master's, so this master's quotas win.
+    # If set, etcd has older data than this master, so this master must write its quotas back.
     older: bool = False
     behind: bool = False  # A master is behind if another one hears from more nodes.
     # `roster` contains all stored membership records, including unchanged ones.

@@ -60,8 +60,8 @@ article td:first-child { white-space: nowrap; text-align: right; vertical-align:
 
 
 class Sample(NamedTuple):
-    """A snapshot of the cluster's counters for the status page's charts. `age_s` is the lowest
-    eviction age among the full nodes.
+    """A snapshot of the cluster's counters for the status page's charts. `age_s` is how long an
+    unused block survives on the full node that evicts soonest.
     """
 
     time_s: float
@@ -272,7 +272,7 @@ def _fill(used: int, most: int | None, none: str = "0 B") -> str:
     if most is None:
         return size_text(used) if used else none
     text = f"{size_text(used)} of {size_text(most)}"
-    if used > most:  # Over the limit, these attributes make the browser draw a full red meter.
+    if used > most:  # These attribute values make the browser draw a full, red meter.
         meter = '<meter value="1" low="0.4" high="0.5" optimum="0"></meter>'
         return Html(f"{meter}<span class=bad>{text}</span>")
     return Html(f'<meter value="{used}" max="{max(most, 1)}"></meter>{text}')
@@ -309,8 +309,9 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """Renders one chart, with the latest value of each named series in the caption. `scale` is
-        the y axis, or the base (2 or 10) for rounding the top of an automatic axis.
+        """Renders one chart, whose caption shows the latest value of each named series. `scale` is
+        normally the y axis. If it is 2 or 10, the axis is fitted to the data and ends at a round
+        number in that base.
         """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
@@ -330,7 +331,7 @@ def _charts(samples: deque[Sample]) -> str:
         (at, min(1, max(0, b.saved_tokens - a.saved_tokens) / (b.tokens - a.tokens)))
         for at, a, b in steps
         if b.tokens > a.tokens
-    ]  # Ratios are clamped, since totals drop when a master exits and failed reads count late.
+    ]  # Clamp to [0, 1], since totals drop if a master exits or a hit later proves unreadable.
     ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
     p50, p99 = (
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
@@ -360,8 +361,8 @@ def _shares(earlier: Sample, later: Sample) -> dict[str, float]:
 
 
 def _latency_s(earlier: Sample, later: Sample, share: float) -> float:
-    """Returns the `share` quantile of the match latency between two samples, as the upper bound of
-    its histogram bucket.
+    """Returns a quantile of the prefix match latency between two samples, such as p99 if `share` is
+    0.99. The result is rounded up to a histogram bucket's bound.
     """
     sums = list(accumulate(b - a for a, b in zip(earlier.matches, later.matches, strict=True)))
     bucket = next(at for at, count in enumerate(sums) if count >= share * sums[-1])
