@@ -6,13 +6,14 @@
 namespace kvstore {
 namespace {
 
-// The table of refused blocks has one entry for every 64 KiB of SSD capacity.
+// The table that remembers which blocks were denied admission has one entry per 64 KiB of SSD.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-// Unused write budget accumulates for up to ten minutes. The refill rate is lowered to match, so
-// that a day's writes stay within the budget even after such a burst.
+// Up to ten minutes of unused SSD write budget can be saved up and spent in a burst. The budget
+// refills slightly more slowly to make up for that, so the daily limit still holds.
 constexpr double kBurst = 600e9;
-// The write budget reserved for reused blocks is at most this fraction of the SSD capacity.
+// Part of the SSD write budget is reserved for blocks that have been used more than once. That
+// reserve is at most this fraction of the SSD's capacity.
 constexpr double kReusedShare = 1.0 / 16;
 
 }  // namespace

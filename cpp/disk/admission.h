@@ -14,14 +14,15 @@ namespace kvstore {
 class Admission {
  public:
   struct Options {
-    bool only_reused = false;  // A full tier admits only blocks that it has seen twice.
-    double budget = 0;         // The write budget is in drive writes per day; 0 means unlimited.
+    // If this is set, a full SSD tier admits only blocks that have been used more than once.
+    bool only_reused = false;
+    double budget = 0;  // The write budget is in drive writes per day; 0 means unlimited.
   };
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
-  // Returns whether the block with the fingerprint `name` may be written. A block that was refused
-  // earlier is treated as reused.
+  // Returns whether a block may be written to the SSD. `name` is a hash of its key. A block that is
+  // offered again after a refusal counts as reused.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Charges a write to the budget, or returns false if too little budget is left. Every write of
   // blocks must be charged here.
@@ -33,8 +34,9 @@ class Admission {
 
   const bool only_reused_;
   const double bytes_per_ns_, balance_max_;
-  const double for_reused_;  // This many bytes of the budget are reserved for reused blocks.
-  std::mutex mutex_;         // The mutex guards the members below.
+  // This many bytes of the write budget are reserved for blocks that have been used more than once.
+  const double for_reused_;
+  std::mutex mutex_;  // The mutex guards the members below.
   // This table remembers refused blocks by a 16-bit hash. A collision overwrites the older entry.
   std::vector<uint16_t> refused_;
   // The unspent budget, in bytes, starts at zero so that restarting a node gains no extra writes.

@@ -35,7 +35,8 @@ struct Header {
   uint32_t format;
   uint32_t checksum;  // The CRC32C covers the whole header, with this field set to zero.
   Id id;
-  uint32_t file;  // `file` is the file's index among the `num_files` files of a version 0.1 tier.
+  // In kvstore 0.1, one SSD tier was striped over `num_files` files. `file` is this file's index.
+  uint32_t file;
   uint32_t num_files;
   uint64_t region_bytes;
   uint64_t num_regions;
@@ -63,11 +64,12 @@ uint64_t region_bytes_of(uint64_t file_bytes) {
   return std::clamp(std::bit_floor(file_bytes / kRegionsWanted), kRegionBytesMin, kRegionBytesMax);
 }
 
-// A forked child must close all locked block files. An flock() belongs to the open file, so an
-// inherited descriptor would keep the file locked after the parent has died.
+// A forked child must close the SSD tier's data files. It would otherwise share the parent's
+// flock(), and keep the files locked after the parent has died.
 std::mutex locked_mutex;
-// Returns the descriptors of all locked block files. The set is never destroyed, so it stays usable
-// during exit. REQUIRES: locked_mutex is held.
+// Returns the descriptors of all data files that this process has locked. The set is never
+// destroyed, so it stays usable during exit.
+// REQUIRES: locked_mutex is held.
 std::set<int>& locked_files() {
   static auto* const files = new std::set<int>();
   return *files;

@@ -1,12 +1,12 @@
 // DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
 // The file header stores the disk's id, its region size, and the number of the last journal
-// transaction that removed something. A journal with a lower number is rejected at startup, because
-// it would bring removed blocks back.
+// transaction that deleted blocks. Startup rejects a journal that ends before that transaction,
+// because such an outdated journal would restore the deleted blocks.
 //
-// Threads: after open() and reinitialize(), only the header changes, and a mutex guards it.
-// Ownership: the object owns the file descriptor, and with it the file lock that keeps other stores
-// out. A forked child inherits neither.
+// Threads: after open() and reinitialize(), only the file header changes, and a mutex guards it.
+// Ownership: the object owns the file descriptor, and the lock that keeps other kvstore instances
+// from using the file. A forked child inherits neither.
 #pragma once
 
 #include <cstdint>
@@ -26,8 +26,8 @@ class DiskFile {
  public:
   struct Failure {
     std::string why;  // This error message is written for the operator.
-    // `of_device` is true for a disk or file system error, and false for a configuration error,
-    // such as a folder that another store is using.
+    // `of_device` is true for a disk or file system error. It is false for a configuration error,
+    // such as a folder that another kvstore instance is using.
     bool of_device = false;
     bool is_dead = false;  // The disk is broken, as opposed to full or missing.
   };
@@ -37,9 +37,9 @@ class DiskFile {
   DiskFile(const DiskFile&) = delete;
   DiskFile& operator=(const DiskFile&) = delete;
 
-  // Found holds the file header as it was at startup. `file` and `num_files` exist for version 0.1,
-  // which spread regions round-robin over several files that shared one id and the journal of file
-  // 0. Later versions give each file its own id and journal.
+  // This struct holds the file header as it was read at startup. `file` and `num_files` matter only
+  // for data written by kvstore 0.1, which striped regions over several files with one shared id
+  // and journal. Later versions give each file its own id and journal.
   struct Found {
     Id id;
     uint32_t file = 0;
@@ -60,8 +60,8 @@ class DiskFile {
   void unlock() const;
   // The next four methods return 0 on success, or an errno value.
   int reinitialize();  // Gives the file a new id, so that no existing journal matches it.
-  // Writes a random id to the header, so that the next start discards all blocks. id() is
-  // unchanged.
+  // Overwrites the id in the file header with a random one. The journal then no longer matches the
+  // file, so the next startup discards all blocks. id() still returns the old id.
   int void_header();
   // Stores a journal transaction number in the header, along with the current region size and
   // count. Does nothing unless the number is higher than the stored one.

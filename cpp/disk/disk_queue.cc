@@ -42,8 +42,8 @@ class ThreadQueue final : public DiskQueue {
   ThreadQueue() : shared_(std::make_shared<Shared>()) {
     try {
       for (int i = 0; i < kThreads; ++i) {
-        // The threads share ownership of their state, because they outlive the queue if a disk
-        // hangs.
+        // The I/O threads hold a shared_ptr to their state, because a thread that is stuck on a
+        // hung disk can outlive the queue.
         std::thread([shared = shared_] { serve(*shared); }).detach();
         const std::lock_guard lock(shared_->mutex);
         ++shared_->num_threads;

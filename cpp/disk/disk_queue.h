@@ -19,8 +19,8 @@ namespace kvstore {
 
 // Direct I/O needs offsets, sizes and addresses that are multiples of this alignment.
 inline constexpr size_t kDiskAlign = 4096;
-// I/O buffers of at least this size use huge pages. The kernel pins every page of a request, and
-// with 4 KiB pages that took an eighth of a get's CPU time.
+// I/O buffers of at least this size use huge pages. The kernel pins every page of a buffer for
+// direct I/O, and pinning 4 KiB pages took an eighth of the CPU time of reading a block.
 inline constexpr uint64_t kDiskPage = uint64_t{2} << 20;
 inline constexpr uint64_t disk_aligned(uint64_t bytes) {
   return (bytes + kDiskAlign - 1) / kDiskAlign * kDiskAlign;

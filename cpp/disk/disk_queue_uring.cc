@@ -35,7 +35,7 @@ class UringQueue final : public DiskQueue {
   ~UringQueue() override {
     std::unique_lock lock(shared_->mutex);
     shared_->ending = true;
-    // A null request becomes a no-op, whose completion wakes the reaper thread so that it can exit.
+    // The null request is submitted as a no-op. It wakes the completion thread, which then exits.
     shared_->waiting.push_back(nullptr);
     hand_over(*shared_);
     shared_->ended.wait_for(lock, kRingTimeout, [this] { return shared_->over; });
@@ -56,17 +56,19 @@ class UringQueue final : public DiskQueue {
     DiskRequest request;
     uint64_t moved = 0;
   };
-  // The queue shares this state with its reaper thread, which outlives the queue if a disk hangs.
+  // The queue shares this state with its completion thread, which outlives the queue if a disk
+  // hangs.
   struct Shared {
     ~Shared() {
       if (open) io_uring_queue_exit(&ring);
     }
     io_uring ring{};
     bool open = false;
-    // This counter is incremented before each submission and read after each completion. That makes
-    // the submitter's writes visible to the reaper thread without relying on the kernel's ordering.
+    // This counter exists only for memory ordering. A thread increments it before submitting a
+    // request, and the completion thread reads it before handling the result. The completion thread
+    // therefore sees everything that the submitter wrote.
     std::atomic<uint64_t> handed_over{0};
-    // The mutex serializes submissions. Only the reaper thread reads completions.
+    // The mutex serializes submissions. Completions need no lock, as only one thread reads them.
     std::mutex mutex;
     // The mutex guards the members below.
     std::deque<std::unique_ptr<Moving>> waiting;
@@ -102,11 +104,11 @@ class UringQueue final : public DiskQueue {
     }
     shared.handed_over.fetch_add(1, std::memory_order_release);
     while (io_uring_sq_ready(&shared.ring) > 0 && io_uring_submit(&shared.ring) < 0)
-      std::this_thread::yield();  // Submission fails while the kernel is short of memory.
+      std::this_thread::yield();  // The kernel is short of memory, so yield and then submit again.
   }
 
   // Fills a submission entry for the remaining bytes of a request. A null request becomes a no-op
-  // that wakes the reaper thread.
+  // that wakes the completion thread.
   static void prepare(Shared& shared, Moving* moving) {
     io_uring_sqe* const entry = io_uring_get_sqe(&shared.ring);
     if (moving == nullptr) {
@@ -127,7 +129,8 @@ class UringQueue final : public DiskQueue {
 
   // Handles a completion. Returns false if the rest of the request must be submitted again.
   static bool finish(Moving& moving, int moved) {
-    // The kernel reports ECANCELED if the submitting thread has exited, so that is retried too.
+    // ECANCELED is retried too. It only means that the thread that submitted the request has
+    // exited.
     if (moved == -EINTR || moved == -EAGAIN || moved == -ECANCELED) return false;
     if (moved > 0) moving.moved += static_cast<uint64_t>(moved);
     if (moved > 0 && moving.moved < moving.request.memory.size()) return false;

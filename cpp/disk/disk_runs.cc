@@ -11,14 +11,15 @@ constexpr const char* kHistoryKey = "history";
 
 }  // namespace
 
-// The stored history lacks the final transaction number of the last run, so the constructor takes
-// it from the journal's "number" entry.
+// Loads the history of node processes that have used this disk. The previous process's final
+// transaction number is not in the stored history, so it is read from the journal's "number" entry.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    // An offline disk is waiting for a master, and startup may fail before begin_run() is called.
-    // The fact that the disk was emptied is therefore journaled right away.
+    // If the disk is still offline, the node is waiting for a master, and startup may fail before
+    // begin_run() writes the history. Write it now, so that the journal shows that the disk was
+    // emptied.
     if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {

@@ -14,22 +14,23 @@ class DiskRuns {
  public:
   static constexpr const char* kMembershipKey = "member of";
 
-  // `head` holds the journal's disk-wide entries, or is null if the disk starts empty.
+  // `head` holds the journal entries that describe the disk as a whole. It is null if the disk
+  // starts empty.
   DiskRuns(Regions& disk, const JournalTable* head);
 
-  // Returns the id of the cluster membership that last recorded this disk, or 0 if none has.
+  // Returns the id of the masters' member list in which this disk was last registered, or 0.
   uint64_t membership_id() const { return membership_id_; }
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
-  // Drops all but the latest runs from the history. Call it once the masters have stored the
-  // current run, and before the disk accepts blocks.
+  // Drops the oldest node processes from the disk's history. Call it after the masters have
+  // recorded the current process, and before the disk accepts blocks.
   void trim();
-  // Returns the runs that are durable in the journal. The current run carries the number of the
-  // latest durable transaction.
+  // Returns the part of the disk's history that is durable, with one entry per node process. The
+  // entry for the current process holds the number of the last durable journal transaction.
   std::vector<DiskPosition> durable() const;
 
  private:
-  // Queues the history for the journal, and returns its transaction number.
+  // Queues a journal write of the disk's history, and returns the number of that transaction.
   // REQUIRES: mutex_ is held.
   uint64_t write();
 
@@ -38,7 +39,8 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  uint64_t durable_at_ = 0;  // The journal transaction with this number records the current run.
+  // This is the number of the journal transaction that adds the current process to the history.
+  uint64_t durable_at_ = 0;
 };
 
 }  // namespace kvstore

@@ -8,8 +8,8 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-// A save at shutdown cannot count on this many regions of each disk: some are freed in advance, and
-// the last ones are only partly filled.
+// When DRAM blocks are saved to the SSD at shutdown, this many regions per disk are assumed to be
+// unusable: some are always kept empty, and the last ones written are only partly filled.
 constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
@@ -76,7 +76,8 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // Each write stream occupies a region of its own, so a small disk allows only a few streams.
+  // Each write stream (a tenant's sequence of writes) fills its own region. A small disk has few
+  // regions, so it allows only a few streams.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =
@@ -98,7 +99,7 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
     turns.emplace_back(disk.free_bytes() > 0 ? 0 : disk.next_victim(), step);
   }
   std::ranges::sort(turns);
-  // The first pass tries only disks with free space, so a new disk fills up before others evict.
+  // Disks with free space are tried first, so a newly added disk fills up before any disk evicts.
   for (const bool needs_space : {true, false}) {
     for (const auto& [oldest, step] : turns) {
       const size_t next = (filling + step) % size();

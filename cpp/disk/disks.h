@@ -1,9 +1,9 @@
 // Disks combines the disks of the SSD tier (regions.h). Writes rotate among the disks, one region
 // at a time. Each disk has its own file, I/O queue and journal, and fails independently.
 //
-// A disk that is missing, or whose journal fails, cannot record removals. The other disks' journals
-// then mark it as stale, and the next start empties it (disks_journal.cc). Blocks are addressed by
-// DiskRef here; node/tier_index.h finds them by key.
+// If a disk is missing or its journal fails, block deletions cannot be recorded on it. The other
+// disks' journals then mark that disk as stale, and the next startup empties it (disks_journal.cc).
+// This class addresses blocks by DiskRef; node/tier_index.h finds them by key.
 //
 // Threads: the class is thread-safe. mutex_ must be locked before the mutex of any single disk.
 #pragma once
@@ -40,9 +40,9 @@ struct DiskOptions {
 
 class Disks {
  public:
-  // Opens all disks. Returns null and sets `error` if no disk works, or if a folder belongs to
-  // another store or program. If every disk is broken, `dead` also receives the reasons. `queue`
-  // overrides the first disk's I/O queue, which by default is the best one available.
+  // Opens all disks. Returns null and sets `error` if no disk works, or if another program or
+  // kvstore instance owns a folder. If every disk is broken, the list `dead` receives one error
+  // message per disk. If `queue` is given, the first disk uses it instead of a default I/O queue.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
                                      std::unique_ptr<DiskQueue> queue = nullptr,
                                      std::vector<std::string>* dead = nullptr);
@@ -54,8 +54,9 @@ class Disks {
 
   // ---- write
   // Reserves space for a block. Returns nullopt if the block is too large, the write budget is
-  // spent, or all disks are offline. If the disks are only backlogged, it also sets `*later`, and
-  // the caller may retry. Blocks with the same `stream` share regions; 0 is the default stream.
+  // spent, or all disks are offline or busy. If they are merely busy, `*later` is set, and the
+  // caller may retry. Blocks with the same `stream` number (default 0) are written to the same
+  // regions.
   std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
   bool admits(uint64_t name, bool reused);
   bool admits_all() const { return admission_->admits_all(); }
@@ -72,7 +73,7 @@ class Disks {
   uint64_t bytes_to_save() const;
   // Flushes partly filled regions, and waits until they are written and journaled.
   void finish(Nanos deadline);
-  // Counts a block that was evicted without demotion because the disks were backlogged.
+  // Counts a block that was evicted from DRAM without being written, because the disks were busy.
   void passed_over() { ++passed_over_; }
 
   // ---- read
@@ -83,19 +84,20 @@ class Disks {
   void read(std::span<const DiskFound> wanted, const TierReader& reader);
 
   // ---- the journals (disks_journal.cc)
-  // Records a namespace's version in every journal, so that cleared blocks are not restored.
+  // Records a namespace's version in every disk's journal. Clearing a namespace raises its version,
+  // so a restart does not restore the cleared blocks.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
-  // Waits until all removals so far are durable, so that a restart cannot undo them. Returns false
-  // at the deadline, or immediately if the only usable journal is hung.
+  // Waits until all block deletions so far are journaled, so that a restart cannot undo them.
+  // Returns false if the deadline passes, or if the only usable journal is hung.
   bool wait_journaled(Nanos deadline);
   enum class Restored : uint8_t {
     kKept,  // The disk keeps its blocks and its journal.
-    // The blocks are restored from the shared journal of a version 0.1 tier, and any journal in
-    // this disk's own folder is discarded.
+    // The disk was written by kvstore 0.1, in which all disks shared one journal. Its blocks are
+    // restored from that journal, and any journal in its own folder is discarded.
     kMoved,
     kRefused,  // The disk starts empty, because its journal is outdated or belongs to another file.
-    kStale,    // The disk starts empty, because it has missed removals.
+    kStale,    // The disk starts empty, because blocks may have been deleted while it was offline.
     kLeftOut
   };
   struct Restoring {
@@ -103,16 +105,17 @@ class Disks {
     // `journal` is the index of the disk whose journal lists the blocks to restore, if there is
     // one.
     std::optional<size_t> journal{};
-    // Regions::restore() must be given the journal's regions in groups of this size.
+    // Each call of Regions::restore() must get the journal entries of this many consecutive
+    // regions.
     uint64_t step = 0;
   };
-  // Decides which disks keep their blocks at startup. `heads` holds each journal's disk-wide
-  // entries. A disk without a journal stays offline for the lifetime of this object. The caller
-  // then calls Regions::restore() and Regions::end_restore().
+  // Decides which disks keep their blocks at startup. heads[i] holds the journal entries that
+  // describe disk i as a whole. A disk without a journal stays offline permanently. After this
+  // call, call Regions::restore() and Regions::end_restore().
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
-  // Returns the run history of each disk, by disk index. A disk without a journal has no history,
-  // and restores no blocks.
+  // Returns, for each disk index, the history of node processes that have used the disk. Disks
+  // without a journal are omitted.
   const std::map<size_t, DiskRuns>& runs() const { return runs_; }
   std::map<size_t, DiskRuns>& runs() { return runs_; }
 
@@ -121,15 +124,16 @@ class Disks {
   // Compacts a fragmented region, which becomes ready for new blocks when the write completes.
   // Returns false if the region needs no compaction, or if compaction fails.
   bool pack(const Regions::Leaving& leaving, Nanos deadline);
-  // Takes all disks offline until go_on(), because the cluster may have removed their blocks while
-  // this node was down.
+  // Keeps all disks offline until go_on() is called. A restarted node must not serve its old blocks
+  // yet, because clients may have deleted some of them while it was down.
   void hold_back();
   void go_on();
-  void close();  // Takes all disks offline for good, so that another store can use the folders.
+  // Takes all disks offline for good, so that another kvstore instance can use the folders.
+  void close();
   void follow(const PlanTerms& terms) { common_->follow(terms); }
   void end_plans() { common_->plans_ended.store(true); }
-  // Waits until leaving() may have blocks to evict, a disk goes offline or online, or `until`
-  // passes.
+  // Waits until there may be blocks to evict, or a disk goes offline or online. `until` is the
+  // deadline.
   void wait_for_work(Nanos until) { common_->wait_for_work(until); }
   void want_work() { common_->want_work(); }
   void wake();
@@ -148,7 +152,8 @@ class Disks {
   bool wait_for_journals(Nanos deadline);
   bool void_all();
   bool any_other_on(const Regions& disk) const;
-  // Marks `disk` as stale or current in the other disks' journals. REQUIRES: mutex_ is held.
+  // Records in the other disks' journals whether `disk` is stale, that is, has missed deletions.
+  // REQUIRES: mutex_ is held.
   void report_to_others(const Regions& disk, bool stale);
   void keep_stale_marks();
   void note_peers(const std::set<std::string>& known,
@@ -167,7 +172,9 @@ class Disks {
 
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
-  std::array<size_t, kStreamsMax> filling_{};  // filling_[s] is the disk that stream s writes to.
+
+  // filling_[s] is the index of the disk that write stream s is filling.
+  std::array<size_t, kStreamsMax> filling_{};
   std::vector<bool> stale_;  // stale_[i] is true if the other journals mark disk i as stale.
   bool voided_ = false;
 };

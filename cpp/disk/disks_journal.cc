@@ -1,11 +1,12 @@
-// This file maintains the entries that all disks' journals share: namespace versions and stale
-// marks. A stale mark keeps a removed block from reappearing:
+// This file maintains the entries that are written to every disk's journal: namespace versions, and
+// marks that say which disks are stale. Marking a disk as stale keeps a deleted block from
+// reappearing:
 //
 //   1. Disk A holds block X, and goes offline.
-//   2. A client removes X, but A's journal cannot record that.
-//   3. Disk B's journal marks A as stale, and the removal returns.
-//   4. If A recovers and its journal catches up, the mark is cleared. If the node restarts first,
-//      it finds the mark and empties A.
+//   2. A client deletes X, but A's journal cannot record that.
+//   3. Disk B's journal marks A as stale, and the client's call succeeds.
+//   4. If A recovers and journals the deletion, the mark is cleared. If the node restarts before
+//      that, it finds the mark and empties A.
 #include <algorithm>
 #include <set>
 #include <utility>
@@ -15,7 +16,8 @@
 namespace kvstore {
 namespace {
 
-// A journal stores one of these two states for every other disk, under the key 'p' + disk id.
+// Each disk's journal records whether each of the other disks is up to date or stale. The entry's
+// key is 'p' followed by the other disk's id.
 constexpr uint64_t kCurrent = 1;
 constexpr uint64_t kStale = 2;
 
@@ -27,8 +29,8 @@ bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
          journal_number(table, "number") >= header.number;
 }
 
-// Returns the index of the disk whose journal describes disk `number`, if any. That is normally the
-// disk itself, but in a version 0.1 tier all disks share the journal of the first file.
+// Returns the index of the disk whose journal lists the blocks of the given disk, if there is one.
+// Normally each disk has its own journal, but kvstore 0.1 kept a single journal on the first disk.
 std::optional<size_t> journal_of(const Disks& disks, size_t number,
                                  const std::vector<std::optional<JournalTable>>& heads) {
   const DiskFile::Found& header = disks.disk(number).file().found();
@@ -42,7 +44,8 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
-// Passes a journal's namespace versions to `space`, and collects the other disks that it names.
+// Passes each namespace version in the journal to the `space` callback. Adds the other disks that
+// the journal mentions to `peers`, and those marked as stale to the `stale` set as well.
 void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
                              std::set<std::string>* peers, std::set<std::string>* stale) {
   for (const auto& [key, value] : journal) {
@@ -84,8 +87,9 @@ bool Disks::wait_journaled(Nanos deadline) {
   return unjournaled_ ? void_all() : wait_for_journals(deadline);
 }
 
-// Makes removals durable when no disk has a journal. Each file header gets a new id, so the next
-// start empties the disk. Rewriting a header works even on a full file system.
+// If no disk has a journal, a block deletion cannot be recorded. This function instead invalidates
+// every file header, so that the next startup discards all blocks. Rewriting a header works even on
+// a full file system.
 bool Disks::void_all() {
   const std::lock_guard lock(mutex_);
   voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
@@ -113,8 +117,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
   std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
-  // `absent` collects every disk that any journal mentions. note_peers() later exempts those that
-  // are present.
+  // This set collects every disk that any journal mentions. note_peers() then marks each of them as
+  // stale, unless the disk is present at this startup.
   std::set<std::string> absent;
   std::set<std::string> stale;
   unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);
@@ -148,7 +152,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
   return outcomes;
 }
 
-// Each journal records the other disks: those that start now as current, and the rest as stale.
+// Writes the state of the other disks to each disk's journal. Disks that were opened with a journal
+// are marked as up to date, and all others as stale.
 void Disks::note_peers(const std::set<std::string>& known,
                        const std::vector<std::optional<JournalTable>>& heads) {
   JournalTable peers;

@@ -17,16 +17,18 @@ constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancell
 // request of up to this size.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
-// A block is read directly into its destination if the destination's pieces average at least this
-// size. With smaller pieces, the extra requests cost more than a copy from a buffer.
+// A block is read directly into its destination if the destination's contiguous ranges average at
+// least this size. Each range needs its own I/O request, so for smaller ranges it is cheaper to
+// read into a buffer and copy.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
-// Requests are submitted as soon as this many bytes are prepared, because allocating the next
-// destinations may be slow.
+// Reads are submitted as soon as they add up to this many bytes. The disk can then work while
+// memory for the next blocks is allocated, which may be slow.
 constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
 
 using Result = TierReader::Result;
 
-// A ReadChunk covers blocks [first, end) of a read() call, which are adjacent in one region.
+// A ReadChunk is a group of blocks that are adjacent on disk and are read together. [first, end)
+// are their indices in the list passed to read().
 struct ReadChunk {
   size_t first = 0;
   size_t end = 0;
@@ -55,8 +57,8 @@ std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, 
   return pieces;
 }
 
-// Arrivals collects the completed chunks of one read() call. The I/O callbacks share ownership of
-// it, because a slow disk may complete a request after the call has returned.
+// This class collects the completed disk reads of one read() call. The I/O callbacks hold a
+// shared_ptr to it, because a slow disk may complete a request after read() has returned.
 class Arrivals {
  public:
   struct Awaited {
@@ -84,7 +86,7 @@ class Arrivals {
   std::vector<ReadChunk> chunks_;  // mutex_ guards this list.
 };
 
-// Landing hands out bounce buffers for reads. Small reads share one huge page.
+// This class hands out bounce buffers for disk reads. Small reads share one huge page.
 class Landing {
  public:
   explicit Landing(DiskMemories& memories) : memories_(memories) {}
@@ -152,7 +154,8 @@ class DiskRead {
     }
   }
 
-  // Adds the requests for the next block and its neighbours, and returns their bytes.
+  // Adds I/O requests for the next block and for blocks adjacent to it on disk. Returns the number
+  // of bytes to be read.
   uint64_t add_chunk(Regions::Requests* requests) {
     const DiskFound& block = wanted_[next_];
     const auto target = prepare_next();
@@ -199,8 +202,9 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // Extends the chunk by the following blocks as long as they are adjacent on disk. A chain is
-  // evicted last block first, so the chunk may also grow towards lower offsets.
+  // Merges the next requested blocks into this read while they are adjacent on disk. A prompt's
+  // blocks are evicted to the SSD in reverse order, so the read may also grow towards lower
+  // offsets.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {

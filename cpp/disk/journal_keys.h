@@ -14,11 +14,12 @@
 namespace kvstore {
 
 using JournalTable = std::map<std::string, std::string>;
-// RegionLines holds all journal entries (keys 'r', 'u' and 'x') of a group of regions. The values
-// point into memory that the journal owns.
+// RegionLines holds the journal entries of several regions: their block lists (key 'r'), access
+// times ('u') and deletions ('x'). The values point into memory that the journal owns.
 using RegionLines = std::map<std::string, std::string_view>;
 
-// Returns the letter followed by the big-endian region number, so that keys sort by region.
+// Builds a journal key from a type letter and a region number. The number is big-endian, so that
+// keys sort by region.
 inline std::string journal_key(char letter, uint32_t region) {
   std::string key(1, letter);
   for (int shift = 24; shift >= 0; shift -= 8) key.push_back(static_cast<char>(region >> shift));

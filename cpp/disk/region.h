@@ -17,7 +17,8 @@ namespace kvstore {
 // DiskPlace is the fixed-size record of a block on disk. The block's checksums and text key vary in
 // length, and are stored in DiskRegion::tails at offset `tail`.
 struct DiskPlace {
-  // A block is readable in every state except kGone. An access resets its state to kRetained.
+  // Fate tracks a block's progress towards eviction. The block is readable in every state except
+  // kGone, and accessing it resets the state to kRetained.
   enum class Fate : uint8_t {
     kGone,
     kRetained,  // The block stays when its region is reused.
@@ -30,11 +31,13 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  uint64_t generation = 0;  // The block was added in this generation of its region.
+  // This is the value that the region's generation counter had when the block was added.
+  uint64_t generation = 0;
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
   uint32_t tail = 0, num_parts = 0, text_bytes = 0;
-  uint32_t heap_index = 0;  // `heap_index` is a retained block's index in its ReuseOrder heap.
+  // This is the block's index in its LRU heap (reuse_order.h). It is valid only in state kRetained.
+  uint32_t heap_index = 0;
   uint8_t replicas = 1;
   bool kept : 1 = false;
   bool touched : 1 = false;  // The block has been accessed since it was added.
@@ -45,11 +48,13 @@ struct DiskPlace {
 struct DiskRegion {
   enum class State : uint8_t {
     kReady,    // The region's gaps are available for new blocks.
-    kFilling,  // New blocks are gathered in `memory`.
+    kFilling,  // New blocks are being collected in the region's write buffer.
     kWriting,
-    kKept,    // All of the region's blocks are on disk.
-    kLost,    // The new blocks could not be written.
-    kLeaving  // The region's victims are evicted once they have been deleted from the journal.
+    kKept,  // All of the region's blocks are on disk.
+    kLost,  // The new blocks could not be written.
+    // The blocks chosen for eviction are being deleted from the journal, and are evicted after
+    // that.
+    kLeaving
   };
   struct Range {
     uint32_t bytes = 0, offset = 0;
@@ -84,31 +89,33 @@ struct DiskRegion {
 
   State state = State::kReady;
   uint64_t generation = 0;  // The region gets a new generation each time it starts filling.
-  // Blocks up to this generation are on disk. The region's journal entries carry this number.
+  // Blocks that were added in this generation of the region, or an earlier one, are on disk. The
+  // number is also stored in the region's journal entries.
   uint64_t written_generation = 0;
   uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
-  // This string holds the checksums and text keys of all blocks. One allocation per block would be
-  // slow, because a new thread's heap needs a system call for every 4 KiB that it grows.
+  // This string holds the checksums and text keys of all the region's blocks. Allocating them per
+  // block would be slow, because malloc grows a new thread's heap by only 4 KiB per system call.
   std::string tails;
-  // The region is reused only as a last resort until the tier's generation counter reaches this
-  // value.
+  // Eviction avoids this region until DisksCommon::last_generation reaches this value. That counter
+  // increases each time any region starts filling.
   uint64_t protected_until = 0;
-  // `uses_changed` is set if last-access times, replica counts or pins are newer than the
-  // journal's.
+  // This flag is set if a block's last-access time, replica count or pin has changed since the
+  // region was last journaled.
   bool uses_changed = false;
-  // `has_spared` is set if a victim was deleted from the journal and then saved by an access. The
-  // region must then be journaled again.
+  // This flag is set if an access cancelled a block's eviction after the block had been deleted
+  // from the journal. The region's block list must then be journaled again.
   bool has_spared = false;
 
   // The next three fields are valid in the states kLeaving and kReady.
-  uint64_t forgotten_by = 0;  // The journal transaction with this number deletes the victims.
-  uint64_t room_bytes = 0;    // `room_bytes` estimates the space available for new blocks.
+  // `forgotten_by` is the number of the journal transaction that deletes the evicted blocks.
+  uint64_t forgotten_by = 0;
+  uint64_t room_bytes = 0;  // `room_bytes` estimates the space available for new blocks.
   // If `packed_for` is nonzero, the region must be compacted to fit a block of this size.
   uint64_t packed_for = 0;
 
-  // The remaining fields are valid in the states kFilling and kWriting.
-  // Blocks have the same offsets in this write buffer as in the region on disk.
+  // The remaining fields are valid in the states kFilling and kWriting. `memory` is the write
+  // buffer, and has the same layout as the region on disk.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
   // The listed ranges still have to be written. Adjacent blocks are merged into one range.

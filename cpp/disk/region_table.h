@@ -12,9 +12,9 @@
 
 namespace kvstore {
 
-// StampClock pairs a reading of the node's logical clock with the wall-clock time in microseconds,
-// so that last-access times can be converted across a restart. If both are 0, the times are not
-// saved.
+// StampClock converts last-access times between the node's logical clock and wall-clock time, so
+// that they survive a restart. It holds simultaneous readings of both clocks, the wall clock in
+// microseconds. If both are 0, last-access times are not saved.
 struct StampClock {
   uint64_t batch = 0, wall = 0;
 };
@@ -27,7 +27,7 @@ struct RegionTable {
   };
   uint64_t generation = 0;
   std::vector<Line> lines;
-  // After decode(), the records point to the namespace digests in this list.
+  // This list owns the namespace digests that the decoded block records point to.
   std::deque<std::string> spaces;
 
   std::string encode() const;
@@ -36,7 +36,8 @@ struct RegionTable {
   // Serializes the metadata that can change after a region is written: last-access times,
   // replication factors and persistent pins.
   std::string encode_uses(const StampClock& clock) const;
-  // Applies the output of encode_uses(), unless it belongs to another generation of the region.
+  // Applies metadata that encode_uses() has serialized. Does nothing if the region was rewritten in
+  // between.
   void decode_uses(std::string_view bytes, const StampClock& clock);
 };
 

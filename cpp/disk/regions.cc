@@ -10,15 +10,18 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-// `kInMemoryMax` limits the write buffers per disk, that is, the regions being filled or written.
+// This constant limits the write buffers per disk. A region needs one while it is filled or
+// written.
 constexpr uint32_t kInMemoryMax = 3;
 // A region is written in pieces of this size, so that reads and journal writes do not queue behind
 // a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
-// At most this many regions are freed in advance, even if their gaps add up to little space.
+// Eviction frees space ahead of demand in at most this many regions, even if that yields little
+// space.
 constexpr size_t kRegionsAheadMax = 8;
-// A region stays open for smaller blocks only if at least 1/16 of it is still usable.
+// When a block does not fit into a region, the region stays open for smaller blocks if at least
+// 1/16 of it is still usable.
 constexpr uint64_t kSetAsideShare = 16;
 
 }  // namespace
@@ -113,7 +116,8 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
               region.memory};
 }
 
-// For the limit on write buffers, all regions that streams are currently filling count as one.
+// Returns whether the disk has reached its limit on write buffers. Each write stream needs a buffer
+// to fill, so all buffers that the streams are filling count as a single one.
 bool Regions::writes_enough() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
   return num_in_memory_ + 1 >=
@@ -155,8 +159,9 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// Takes a stream's region away after a block did not fit. Hybrid models have blocks of several
-// sizes, so a region with enough space left stays open for smaller blocks. Otherwise it is written.
+// Called when a block does not fit into the region that a write stream is filling. If enough space
+// is left, the region stays open for smaller blocks, because hybrid models have blocks of several
+// sizes. Otherwise the region is written to disk.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -298,8 +303,8 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// Makes a region a candidate for reuse. Its free space is rounded down to a multiple of
-// `block_bytes` when candidates are ranked.
+// Makes a region a candidate for reuse. Candidates are ranked by free space, which is rounded down
+// to a multiple of `block_bytes`.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -378,7 +383,7 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // A block that was already chosen for eviction remains a victim.
+    // The block is already chosen for eviction, and an evict-first hint must not cancel that.
     regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);
@@ -485,7 +490,8 @@ void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
   Region& region = regions_[number];
   if (region.packed_for != 0) {
-    // Compaction has failed, perhaps for lack of write budget, so blocks are evicted to make a gap.
+    // The region could not be compacted, perhaps because the SSD write budget is spent. More blocks
+    // are marked for eviction instead, to open a large enough gap.
     order_.force_gap(number, region.packed_for);
     region.packed_for = 0;
     is_packing_ = false;

@@ -1,6 +1,6 @@
-// Regions manages one disk of the SSD tier (disks.h). The disk's file is divided into regions of
-// equal size. When a region is reused, only the victims chosen by reuse_order.h are evicted, and
-// new blocks fill the gaps between the remaining ones.
+// The Regions class manages one disk of the SSD tier (disks.h). The disk's file is divided into
+// regions of equal size. Reusing a region evicts only some of its blocks (see reuse_order.h), and
+// new blocks are written into the gaps.
 //
 // A region cycles through these states:
 //   1. Ready: its gaps are available.
@@ -12,8 +12,8 @@
 // To add a block, call reserve(), copy the bytes, and call commit() or abort(). A committed block
 // is readable, from the write buffer or the disk, until erase().
 //
-// The metadata that a restart needs goes to a key-value journal (kvstore/journal.py). As long as a
-// region is ready, only removals wait for the journal.
+// The metadata that a restart needs goes to a key-value journal (kvstore/journal.py). Deleting a
+// block waits for the journal. Adding a block does not, as long as some region has free space.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -47,15 +47,16 @@ namespace kvstore {
 // and the disk stays offline until it completes.
 inline constexpr Nanos kJournalTimeout = 8'000 * kMillisecond;
 
-// A disk frees up to this many regions' worth of space in advance.
+// Eviction runs ahead of demand, and keeps up to this many regions' worth of each disk free.
 inline constexpr size_t kFreeAhead = 2;
-// A write stream groups the blocks of a tenant. Each stream fills a region of its own.
+// Each tenant's blocks go to a "write stream", which fills its own regions. There are at most this
+// many streams.
 inline constexpr uint32_t kStreamsMax = 16;
 
 // A DiskRef identifies a block on the SSD tier, and stays valid until the block is erased.
 struct DiskRef {
-  // The region's generation at the time the block was added distinguishes the block from later ones
-  // at the same position.
+  // This is the region's generation counter at the time the block was added. It distinguishes the
+  // block from later blocks that reuse the same position.
   uint64_t generation = 0;
   uint32_t region = UINT32_MAX;
   uint32_t position : 24 = 0;
@@ -84,10 +85,9 @@ struct DiskUsage {
   uint64_t admitted_bytes = 0;  // The counters from here to `errors` are totals since startup.
   uint64_t written_bytes = 0;
   uint64_t read_bytes = 0;
-  // `passed_over` counts the blocks that were evicted without demotion because the disks were
-  // backlogged.
+  // This many blocks were evicted from DRAM without being written, because the disks were busy.
   uint64_t passed_over = 0;
-  // `refused` counts the blocks that were denied admission or exceed a region.
+  // This many blocks were rejected by the admission policy, or were larger than a region.
   uint64_t refused = 0;
   uint64_t errors = 0;
   uint64_t open_s = 0;  // The tier has been open for this many seconds.
@@ -106,7 +106,8 @@ struct DisksCommon {
 
   const std::shared_ptr<DiskMemories> memories =
       std::make_shared<DiskMemories>(uint64_t{256} << 20);
-  StampClock clock;  // The clock reference does not change after startup.
+  // `clock` converts last-access times to wall-clock time. It does not change after startup.
+  StampClock clock;
   std::atomic<uint64_t> last_generation{0};
   std::atomic<uint64_t> switches{0};
   std::atomic<uint64_t> catch_ups{0};
@@ -134,9 +135,10 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves space for a block. Returns nullopt if the disk is offline, or if the block needs a new
-  // region and `may_begin` is false. If the disk is only backlogged, it also sets `*later`, and the
-  // caller may retry. REQUIRES: the block fits into a region.
+  // Reserves space for a block. `may_begin` allows starting a new region for it. Returns nullopt if
+  // there is no space or the disk is offline. If the disk is merely busy, `*later` is also set, and
+  // the caller may retry.
+  // REQUIRES: the block fits into a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
   bool commit(DiskRef ref, const BlockRecord& record);
@@ -152,13 +154,13 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Takes a disk that has no journal offline for good. Pass `keep_lock` to keep the file locked,
-  // which a later void_blocks() requires.
+  // Takes the disk offline permanently, because it has no journal. Set `keep_lock` if void_blocks()
+  // may be called later, since that call needs the file lock.
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  // Returns the block's record if it belongs to `space`; null matches any namespace. Scans pass
-  // `with_parts` = false to skip the checksums, which make up most of a record.
+  // Returns the block's metadata if the block is in the namespace `space`, or if `space` is null.
+  // If `with_parts` is false, the checksums are omitted, since they make up most of the metadata.
   std::optional<DiskFound> find(DiskRef ref, const std::string* space,
                                 bool with_parts = true) const;
   // Raises the block's last-access time and replication factor, and returns their previous values.
@@ -166,11 +168,12 @@ class Regions {
   void classify(DiskRef ref, EvictionClass eviction_class);
   // Avoids reusing the block's region until a few other regions have been written.
   void protect(DiskRef ref);
-  // Sets or clears the block's persistent pin. note_changed_uses() later journals the change.
+  // Sets or clears the block's persistent pin, which protects it from eviction across restarts.
+  // note_changed_uses() later journals the change.
   void set_kept(DiskRef ref, bool kept);
-  // A Source says where to read a block: from the write buffer `memory`, or from the region that
-  // starts at file offset `offset`. If both are empty, the block was erased or moved, or the disk
-  // is offline.
+  // A Source says where a block can be read. `memory` is set if the block is still in a write
+  // buffer. Otherwise `offset` is the file offset of its region. Neither is set if the block was
+  // erased or moved, or the disk is offline.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
@@ -184,7 +187,8 @@ class Regions {
   // Erases a block and returns its length, or 0 if it was already gone. Pass `already_journaled` if another
   // journal entry already covers the removal.
   int64_t erase(DiskRef ref, bool already_journaled = false);
-  // Leaving lists the blocks to evict from a region: its victims, or blocks whose write has failed.
+  // This struct lists the blocks to drop from a region, either because they were chosen for
+  // eviction or because writing them has failed.
   struct Leaving {
     uint32_t disk = 0;
     uint32_t region = 0;
@@ -192,13 +196,13 @@ class Regions {
   };
   using Spaces = ReuseOrder::Spaces;
   std::optional<Leaving> leaving(const Spaces& over_quota, Stamp in_use_since);
-  // Returns whether the block should still be evicted. An access since leaving() cancels the
-  // eviction.
+  // Returns whether a block that leaving() has listed should still be evicted. Accessing the block
+  // in the meantime cancels its eviction.
   bool is_leaving(DiskRef ref) const;
   // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
   std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
-  // Writes a compacted region, which then becomes ready. `blocks` carry their new offsets, which
-  // are the same in `memory` and on disk.
+  // Writes a compacted region from the buffer `memory` to disk, after which the region accepts new
+  // blocks. Each entry of `blocks` must hold the block's new offset within the region.
   void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
                     uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -207,35 +211,41 @@ class Regions {
   void make_ready(uint32_t region);
 
   // ---- the journal
-  // A JournalBatch holds the changes for one journal transaction. The blocks that it lists are
-  // already durable. next_batch() waits for changes until `until`, but never waits after wake().
+  // A JournalBatch holds the changes for one journal transaction. The data of any block that it
+  // lists is already synced to disk. next_batch() blocks until there are changes or the deadline
+  // passes. Once wake() has been called, it no longer blocks.
   struct JournalBatch {
     uint64_t number = 0;  // Pass this number to journaled() once the changes are durable.
     std::vector<JournalChange> changes;
   };
   JournalBatch next_batch(Nanos until);
-  // Returns the pending log messages for the operator, waiting for one until `until` or wake().
+  // Returns the pending log messages. If there are none, it blocks until one arrives, the deadline
+  // passes, or wake() is called.
   std::vector<std::string> words(Nanos until);
   void say(std::string line);
   void journaled(uint64_t number);
-  // Queues a journal entry that wait_journaled() will wait for, and returns its transaction number.
+  // Queues a journal entry, and returns its transaction number. Later calls of wait_journaled()
+  // wait for this entry too.
   uint64_t note(std::string key, std::string value);
   uint64_t last_journaled() const;  // Returns the number of the last durable transaction.
   // Journals the last-access times and pins of every region in which they have changed.
   void note_changed_uses();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Waits until all removals so far are durable, or with `all`, until every change is. Returns
-  // false if the deadline passes, `given_up` returns true, or the journal is hung.
+  // Waits until all block deletions so far are journaled. If `all` is set, it waits for other
+  // changes too. Returns false if the deadline passes, the `given_up` callback returns true, or the
+  // journal is hung.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
-  // At startup, call either begin_empty(), or begin_restore(), restore() and end_restore().
-  // Restored blocks keep their file offsets, even if the region size has changed.
+  // To start with an empty disk, call begin_empty(). To keep its blocks, call begin_restore(),
+  // restore() and end_restore() instead. Restored blocks keep their file offsets, even if the
+  // region size has changed.
   void begin_empty(uint64_t last_number, bool new_id);
-  // Starts a restore from the journal's disk-wide entries, `head`. Returns a group size `step`: the
-  // journal's regions [n * step, (n + 1) * step) must be passed to restore() in the same call.
+  // Starts restoring the disk. `head` holds the journal entries that describe the disk as a whole.
+  // Returns a group size N: the caller must pass regions to restore() in whole groups, that is,
+  // regions 0 to N-1 together, then N to 2N-1, and so on.
   uint64_t begin_restore(const JournalTable& head);
-  // restore() takes two callbacks, and may run on several threads at once. Space looks up a
-  // namespace by its digest and journaled version (0 means any). Know adds a block to the node's
-  // index, or returns false to drop it.
+  // restore() may run on several threads at once, and takes two callbacks. The `Space` callback
+  // looks up a namespace by digest and version (0 means any). The `Know` callback adds a block to
+  // the node's index, or returns false to drop the block.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
   void restore(const RegionLines& lines, const Space& space, const Know& know);
@@ -252,11 +262,11 @@ class Regions {
   using Place = DiskPlace;
   using Region = DiskRegion;
   using State = DiskRegion::State;
-  // Cut describes the region layout that the journal used before this restart.
+  // This struct describes how the disk was divided into regions before this restart.
   struct Cut {
     uint64_t region_bytes = 0;
-    uint32_t in_turn = 1;  // Version 0.1 spread the regions round-robin over this many files.
-    bool differs = false;  // The journal's layout differs from the current one.
+    uint32_t in_turn = 1;  // kvstore 0.1 striped the regions over this many files.
+    bool differs = false;  // The region layout has changed since the journal was written.
   };
   // I/O callbacks share this state, because on a hung disk they can outlive the Regions object. The
   // destructor of Regions sets `regions` to null.
@@ -270,7 +280,7 @@ class Regions {
     Nanos answered = 0;  // The disk last completed a request at this time.
     uint64_t num_started = 0;
   };
-  // Writing tracks the progress of one region's write. mutex_ guards it.
+  // This struct tracks the progress of writing one region to disk. mutex_ guards it.
   struct Writing {
     explicit Writing(uint32_t number) : region(number) {}
     uint32_t region;
@@ -283,7 +293,8 @@ class Regions {
   // parameter add I/O requests to it, which the caller starts after unlocking.
   bool writes_enough() const;  // Returns whether the limit on write buffers has been reached.
   std::optional<Room> take_room(uint32_t number, uint64_t length);
-  uint64_t smallest_block() const;  // Returns the on-disk size of the smallest recent block.
+  // Returns the on-disk size of the smallest block that was added recently.
+  uint64_t smallest_block() const;
   bool begin_region(uint32_t stream, uint64_t block_bytes);
   void set_aside(uint32_t stream, Requests* out);
   void end_region(uint32_t stream, Requests* out);
@@ -304,7 +315,8 @@ class Regions {
   void note_absence(uint32_t number);
   void begin_leaving(uint32_t number);
   bool journal_hangs() const;
-  void count_from(uint64_t number);  // Ensures that later transactions get higher numbers.
+  // Makes all later journal transactions get numbers above `number`.
+  void count_from(uint64_t number);
   void note_change(std::string key, std::optional<std::string> value, bool going);
 
   void piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error);
@@ -321,7 +333,8 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
-  Cut restored_cut_;  // The restored layout does not change after begin_restore().
+  // This is the region layout from before the restart. Only begin_restore() modifies it.
+  Cut restored_cut_;
 
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
@@ -333,30 +346,35 @@ class Regions {
   std::deque<uint32_t> leaving_;
   // `room_bytes_` is the total free space of the regions in ready_ and leaving_.
   uint64_t room_bytes_ = 0;
-  // filling_ holds the region that each write stream is filling. Its extra entry, kSetAside, holds
-  // a region whose gaps were too small for a large block, and which stays open for smaller ones.
+  // filling_[s] is the region that write stream s is filling. filling_[kSetAside] is a region that
+  // had no room for a large block, but stays open for smaller blocks.
   static constexpr uint32_t kSetAside = kStreamsMax;
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  uint32_t set_aside_by_ = 0;  // Only this write stream may use the set-aside region.
-  // smallest_[0] is the smallest block size seen since the latest region started filling, and
-  // smallest_[1] is the same for the region before it.
+  // Only this write stream may add blocks to the region filling_[kSetAside].
+  uint32_t set_aside_by_ = 0;
+  // smallest_[0] is the size of the smallest block since the newest region started filling.
+  // smallest_[1] is the size of the smallest block while the previous region was filling.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
-  uint64_t waiting_bytes_ = 0;  // A block of this size fitted no gap, so eviction must make one.
-  bool is_in_use_ = false;      // After startup, nothing is evicted until reserve() sets this flag.
-  bool is_packing_ = false;     // Only one region is compacted at a time, as that needs a buffer.
+  // If nonzero, a block of this size is waiting for eviction to open a large enough gap.
+  uint64_t waiting_bytes_ = 0;
+  // The first reserve() call sets this flag. Until then, no block is evicted.
+  bool is_in_use_ = false;
+  // A region is being compacted. Only one is compacted at a time, because each needs a buffer.
+  bool is_packing_ = false;
   uint32_t num_in_memory_ = 0;
   uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
   std::vector<JournalChange> changes_;
   std::vector<std::string> words_;
-  uint64_t taken_ = 0;  // `taken_` is the number of the last batch handed to the journal.
+  // This is the number of the last transaction that was handed to the journal.
+  uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // `going_` is the number of the latest batch that removals must wait for. That batch may not have
-  // been handed to the journal yet.
+  // A block deletion must wait until the journal transaction with this number is durable. That
+  // transaction may not have started yet.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  // `names_region_` is set if changes_ lists newly written blocks, so that the file must be synced
-  // first.
+  // This flag is set if the pending journal changes list newly written blocks. The data file must
+  // then be synced before the changes are journaled.
   bool names_region_ = false;
   bool left_out_ = false;
   bool probing_ = false;

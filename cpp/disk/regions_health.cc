@@ -91,7 +91,8 @@ void Regions::close() {
     const std::lock_guard lock(mutex_);
     closed_ = true;  // No region write starts after this point.
     const auto writes = [](const Region& region) { return region.state == State::kWriting; };
-    // The file stays locked while writes are pending, because a hung disk may still complete them.
+    // If writes are still pending, the file stays locked. A hung disk could complete them later,
+    // and overwrite the data of the file's next user.
     if (std::ranges::any_of(regions_, writes)) return;
   }
   if (silent_since() == kNever) file_->unlock();

@@ -33,8 +33,8 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// Reassigns the blocks of an old region, which starts at byte `begin`, to regions of the new size
-// `to_bytes`. The blocks do not move on disk.
+// Used when the region size has changed to `to_bytes`. Assigns each block of the old region at byte
+// offset `begin` to the new region that contains it. The blocks do not move on disk.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -48,8 +48,8 @@ void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 }  // namespace
 
-// Journals the region's current block list. The list omits removed blocks, so their removal entries
-// ('x') are deleted, and their positions can be reused.
+// Writes the region's current block list to the journal. Deleted blocks are not in the list, so
+// their tombstones (the 'x' entries) are dropped, and new blocks can reuse their positions.
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
   regions_[number].has_spared = false;
@@ -83,9 +83,9 @@ void Regions::note_absence(uint32_t number) {
     note_change(journal_key(letter, number), std::nullopt, true);
 }
 
-// Starts reusing a region. The order of steps keeps a restart from restoring evicted blocks:
-//   1. This function queues a journal entry that omits the victims.
-//   2. Once that entry is durable, leaving() returns the victims, and the caller erases them.
+// Starts evicting blocks from a region. These steps keep a restart from restoring them:
+//   1. This function journals the region's block list without those blocks.
+//   2. Once that list is durable, leaving() returns the blocks, and the caller erases them.
 //   3. make_ready() lets new blocks overwrite their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
@@ -138,8 +138,8 @@ Regions::JournalBatch Regions::next_batch(Nanos until) {
   batch.changes.push_back({"number", journal_text(batch.number)});
   if (!std::exchange(names_region_, false)) return batch;
   lock.unlock();
-  // Blocks must be durable before the journal lists them, and a completed write may still be in the
-  // disk's cache.
+  // The data file is synced first, because the journal must list only durable blocks, and a
+  // completed write may still be in the disk's volatile cache.
   const int error = file_->sync();
   if (error == 0) return batch;
   for (JournalChange& change : batch.changes) {
@@ -168,14 +168,15 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // After a removal, the transaction number is also stored in the file header. Startup can then
-  // reject an older copy of the journal, which would bring the removed blocks back.
+  // If the transaction deleted blocks, its number is also stored in the file header. Startup can
+  // then reject an older copy of the journal, which would restore the deleted blocks.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
   write_done_.notify_all();
-  common_->want_work();  // Victims that were waiting for this transaction can now be evicted.
+  // The blocks that this transaction deleted from the journal can now be evicted.
+  common_->want_work();
 }
 
 bool Regions::journal_hangs() const {

@@ -1,12 +1,13 @@
 // This file compacts ("packs") a region whose free space is too fragmented for a large block.
 // Blocks move on disk only during compaction:
 //
-//   1. The region's victims are evicted, as in any reuse.
-//   2. The remaining blocks are read into a buffer without gaps, and reads are served from there.
+//   1. The blocks chosen for eviction are evicted as usual.
+//   2. The remaining blocks are read back to back into a buffer, which serves reads meanwhile.
 //   3. The buffer is written to the start of the region, and the new offsets are journaled.
 //
-// Blocks keep their position numbers, so a removal can be journaled at any time. After a crash in
-// step 3, overwritten blocks fail their checksums and become misses.
+// The journal identifies a block by its index in the region, which compaction does not change, so
+// blocks can be deleted at any time. If the node crashes while the region is being rewritten, the
+// overwritten blocks fail their checksums and become misses.
 #include <algorithm>
 
 #include "disk/disks.h"

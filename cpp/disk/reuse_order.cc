@@ -10,7 +10,7 @@ namespace {
 using Fate = DiskPlace::Fate;
 
 constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing once 1/8 of it is reclaimable.
-// One call of choose() normally marks at most this many regions' worth of blocks as victims.
+// One choose() call normally marks at most enough blocks for eviction to fill this many regions.
 constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
 
@@ -20,9 +20,9 @@ Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used :
 
 }  // namespace
 
-// NextVictims yields blocks in the eviction order that DRAM uses (eviction/victims.h). That is LRU
-// by default. Under an adaptive eviction plan, blocks past the plan's age limits come first, then
-// blocks marked evict-first, and then the rest.
+// NextVictims yields SSD blocks in the same eviction order that DRAM uses (eviction/victims.h). The
+// default is LRU. With the adaptive policy, blocks older than its age limits come first, then
+// blocks that it has marked evict-first, and then the rest.
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -70,7 +70,7 @@ ReuseOrder::ReuseOrder(std::vector<DiskRegion>& regions, uint64_t region_bytes)
 
 // ---- blocks ------------------------------------------------------------------------------------
 
-// Puts `moved` into the heap at the vacant `index`, and sifts it up or down to restore heap order.
+// Inserts an element at the vacant `index`, and sifts it up or down to restore heap order.
 void ReuseOrder::sift(Heap& heap, size_t index, Aged moved) {
   const auto fill_from = [&](size_t other) {
     heap[index] = heap[other];
@@ -95,7 +95,7 @@ void ReuseOrder::add(Block block) {
     sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
     place.fate = Fate::kRetained;
   } catch (const std::bad_alloc&) {
-    // If the heap cannot grow, the block becomes a victim, because victims need no heap entry.
+    // There is no memory for an LRU heap entry, so the block is marked for eviction instead.
     place.fate = Fate::kVictim;
     add_reclaimable(block.region, place.disk_bytes());
   }
@@ -182,8 +182,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// Returns a region that already holds victims of an over-quota tenant. Victims count against the
-// quota until they are evicted, so they must go before any of the tenant's newer blocks.
+// Returns a region in which blocks of an over-quota tenant are already marked for eviction. Marked
+// blocks still count against the quota, so they must be evicted before more are marked.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {
@@ -201,7 +201,8 @@ std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request
   return std::nullopt;
 }
 
-// Marks blocks of over-quota tenants as victims, but only until one region is worth reusing.
+// Marks blocks of over-quota tenants for eviction until some region has enough reclaimable space,
+// and returns that region.
 std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   NextVictims victims(*this, request.plan, &request.over_quota);
   for (uint64_t bytes = 0; !victims.empty() && bytes < kVictimRegions * region_bytes_;) {
@@ -218,9 +219,8 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
   return std::nullopt;
 }
 
-// Marks blocks as victims until enough space is reclaimable. An adaptive eviction plan marks its
-// own victims in advance, so blocks that it retains are taken only if no region is worth reusing
-// yet.
+// Marks blocks for eviction until enough space is reclaimable. Blocks that the adaptive policy
+// wants to retain are marked only while no region has enough reclaimable space to be reused.
 void ReuseOrder::choose_victims(const Request& request) {
   const uint64_t target =
       std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);

@@ -4,11 +4,14 @@
 // Evicting whole regions would cost hits: a region mixes active and finished conversations, and one
 // missing block ends a prefix match. Victims are therefore chosen block by block:
 //
-//   1. The blocks that the DRAM policy would evict first become victims, until victims and gaps
-//      make up 1/16 of the disk. A victim is still readable, and an access cancels its eviction.
-//   2. The region with the most bytes of victims and gaps is reused. Only its victims are evicted.
+//   1. Blocks are marked for eviction in the same order as in DRAM, until marked blocks and free
+//      space make up 1/16 of the disk. A marked block (a "victim") is still readable, and an access
+//      unmarks it.
+//   2. The region with the most marked and free bytes is reused. Only its marked blocks are
+//      evicted.
 //
-// A choice visits the blocks of a few regions, and its cost is logarithmic in the disk's size.
+// Choosing a region examines the blocks of only a few regions, and takes time logarithmic in the
+// disk's size.
 // Threads: callers must hold the disk's mutex (regions.h).
 #pragma once
 
@@ -20,8 +23,8 @@
 
 namespace kvstore {
 
-// Eviction victims and gaps make up 1/16 of a full disk. A larger fraction would give longer
-// sequential writes, and a smaller one would follow the LRU order more closely.
+// On a full disk, 1/16 of the space is kept free or marked for eviction. A larger fraction would
+// give longer sequential writes, and a smaller one would follow the LRU order more closely.
 inline constexpr uint64_t kReclaimableShare = 16;
 
 class ReuseOrder {
@@ -33,12 +36,11 @@ class ReuseOrder {
     uint32_t region = 0, position = 0;
   };
   void add(Block block);
-  // Sets the block's last-access time and eviction class, and cancels its eviction if it is a
-  // victim.
+  // Updates the block's last-access time and eviction hint, and cancels any pending eviction.
   void retain(Block block, Stamp used, EvictionClass eviction_class);
   void erase(Block block);
-  // Makes a region a candidate for choose(). `reclaimable_bytes` is the size of its victims and
-  // gaps.
+  // Makes a region a candidate for choose(). `reclaimable_bytes` is its free space plus the size of
+  // its blocks that are marked for eviction.
   void offer(uint32_t region, uint64_t reclaimable_bytes);
   void withdraw(uint32_t region);
 
@@ -48,25 +50,26 @@ class ReuseOrder {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
     uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
-    // `last_generation` is the newest in the tier. Regions whose `protected_until` is higher
-    // are chosen last.
+    // This is the current value of the SSD tier's generation counter. A region whose
+    // `protected_until` exceeds it is chosen only as a last resort.
     uint64_t last_generation = 0;
-    // Quota eviction stops at blocks accessed since this time, because a running get may still need
-    // them.
+    // Blocks accessed since this time are not evicted to enforce a quota, because a read in
+    // progress may still need them.
     Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
-  // Returns whether a block of `bytes` will fit into the region once its victims are evicted.
+  // Returns whether a block of this size will fit into the region after its pending evictions.
   bool has_gap(uint32_t region, uint64_t bytes) const;
-  // Marks as few adjacent blocks as possible as victims, to open a gap of `bytes`.
+  // Opens a contiguous gap of the given size, by marking as few blocks as possible for eviction.
   void force_gap(uint32_t region, uint64_t bytes);
-  // Returns the oldest last-access time among the retained blocks, or 0 if there are none.
+  // Returns the oldest last-access time of any block not marked for eviction, or 0 if there is
+  // none.
   Stamp oldest_use() const;
   std::string audit() const;
 
  private:
-  // Each namespace and eviction class has a binary heap of its retained blocks, with the least
-  // recently used block on top. Aged is an element of such a heap.
+  // This struct is an element of an LRU heap, which has the least recently used block on top. There
+  // is one heap per namespace and eviction class. Blocks marked for eviction are in no heap.
   struct Aged {
     Stamp stamp = 0;
     Block block;
@@ -74,8 +77,8 @@ class ReuseOrder {
   using Heap = std::deque<Aged>;
   using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
-  // Rank orders regions for reuse: candidates come first, then those with more reclaimable bytes,
-  // then older ones.
+  // Rank is the sort key for choosing the next region to reuse. Regions passed to offer() come
+  // first. Ties go to the region with more reclaimable bytes, and then to the older one.
   struct Rank {
     bool offered = false;
     uint64_t reclaimable_bytes = 0, generation = 0;
@@ -101,8 +104,7 @@ class ReuseOrder {
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
   std::map<HeapKey, Heap> heaps_;  // A heap is erased as soon as it becomes empty.
-  // A pair (namespace, region) in this set means that the region may hold victims of that
-  // namespace.
+  // For each namespace, this set lists the regions in which it may have blocks marked for eviction.
   std::set<std::pair<const std::string*, uint32_t>> with_victims_;
   std::set<Rank> ranks_;  // Every region is always in this set, so updates never allocate.
   std::vector<std::set<Rank>::iterator> rank_of_;  // rank_of_[r] is region r's entry in ranks_.
