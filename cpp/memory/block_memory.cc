@@ -11,7 +11,8 @@ namespace kvstore {
 
 namespace {
 
-// A block whose pieces average less than this size is copied through a small staging buffer.
+// If a block's contiguous pieces average less than this size, the block is copied through a small
+// staging buffer.
 constexpr uint64_t kSmallPieceBytes = 1024;
 
 }  // namespace
@@ -151,9 +152,9 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Consumes as many whole pieces as one PieceMatrix can describe within `bytes_max`. At the start of
-// a row, that can be several rows of the two innermost dimensions; otherwise it is part of one row.
-// A result with 0 rows means that nothing was consumed.
+// Returns the next whole pieces of the block as a 2-D array of at most `bytes_max` bytes, and
+// advances the cursor past them. The array has several rows only if the cursor was at the start of
+// a row. It has 0 rows if the cursor did not move.
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -207,9 +208,9 @@ void zero(const BlockMemory& memory) {
 // ---- overlap -----------------------------------------------------------------------------------
 //
 // The overlap check has four steps:
-//   1. Each run is normalized to a Lattice, which is the set of its bytes regardless of order.
-//      Adjacent pieces are merged, so a transposed array becomes a single piece.
-//   2. Each lattice is split into Lanes, whose pieces can be enumerated in address order.
+//   1. Each strided array is simplified by sorting its dimensions and merging adjacent pieces. The
+//      result is called a Lattice.
+//   2. Each Lattice is split into Lanes, which are sequences of pieces in ascending address order.
 //   3. The lanes are sorted. Lanes with disjoint address ranges need no further check.
 //   4. Where ranges intersect, a sweep merges the lanes' pieces by address, and skips ranges that
 //      only one lane covers.
@@ -226,13 +227,18 @@ struct Lattice {
   explicit Lattice(Arena* arena) : nested(arena), loose(arena) {}
 
   uint64_t piece_bytes = 0;
-  uint64_t shift = 0;  // The run's lowest byte is this far below its base, due to negative strides.
-  // Nested dimensions are sorted by stride, and each stride spans all smaller dimensions.
+  // With negative strides, the array's lowest address is this many bytes below its base address.
+  uint64_t shift = 0;
+  // These dimensions nest as in an ordinary array: they are sorted by stride, and each stride is at
+  // least the total extent of the dimensions before it.
   Dims nested;
-  uint64_t nested_reach = 0;  // The nested dimensions span this many bytes.
-  Dims loose;  // Loose dimensions do not nest, so each combination of their indices needs a Lane.
+  // The dimensions in `nested` cover an address range of this many bytes.
+  uint64_t nested_reach = 0;
+  // These dimensions interleave with others in memory, so the overlap check must enumerate every
+  // combination of their indices.
+  Dims loose;
   uint64_t lanes = 1;
-  bool repeats = false;  // `repeats` is set if the run is known to overlap itself.
+  bool repeats = false;  // This flag is set if the strided array is known to overlap itself.
 };
 
 Lattice make_lattice(const StridedRun& run, Arena* arena) {
@@ -272,8 +278,8 @@ Lattice make_lattice(const StridedRun& run, Arena* arena) {
   return lattice;
 }
 
-// A Lane is a sequence of disjoint pieces in ascending address order. If `lattice` is null, the
-// lane is the single piece [base, end).
+// A Lane is a sequence of disjoint memory ranges ("pieces") in ascending address order. If
+// `lattice` is null, there is only one range, [base, end).
 struct Lane {
   uintptr_t start;  // `start` is the address of the next piece to visit.
   uintptr_t base;
@@ -283,8 +289,8 @@ struct Lane {
 
   uint64_t piece_bytes() const { return lattice == nullptr ? end - base : lattice->piece_bytes; }
 
-  // Moves `start` to the last piece that starts at or before `address`; returns the start of the
-  // piece after that, if there is one.
+  // Advances to the last piece that begins at or before `address`. Returns the address of the next
+  // piece, if there is one.
   // REQUIRES: address >= start.
   std::optional<uintptr_t> skip_to(uintptr_t address);
 };
@@ -293,15 +299,15 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
   if (lattice == nullptr) return std::nullopt;
   const auto& dims = lattice->nested;
   uint64_t rest = address - base;
-  // `after` is the following piece's offset from `base`, or 0 if there is none.
+  // This becomes the next piece's offset from `base`, or stays 0 if there is no next piece.
   uint64_t after = 0;
   start = base;
   for (size_t i = dims.size(); i-- > 0;) {
     const auto stride = static_cast<uint64_t>(dims[i].stride);
     const uint64_t index = std::min(rest / stride, dims[i].count - 1);
     rest -= index * stride;
-    // As in an odometer, the following piece increments the innermost index that is not at its
-    // maximum, and resets the indices inside it.
+    // The next piece is found as in an odometer: increment the innermost index that is not at its
+    // maximum, and reset all faster-moving indices to zero.
     if (index + 1 < dims[i].count) after = start - base + (index + 1) * stride;
     start += index * stride;
   }
@@ -340,8 +346,8 @@ class LaneList {
     return true;
   }
 
-  // Returns whether two pieces overlap. With `two_sides`, only pieces that were added with
-  // different `side` values are compared.
+  // Returns whether any of the added memory overlaps. If `two_sides` is set, an overlap counts only
+  // between blocks that were added with different `side` arguments.
   bool overlap(bool two_sides);
 
  private:
@@ -361,13 +367,13 @@ class LaneList {
 
   std::vector<Lane> lanes_;
   Arena arena_;
-  // The elements of lanes_ point into these lattices.
+  // This container owns the Lattice objects that the elements of lanes_ point to.
   std::pmr::deque<std::pmr::vector<Lattice>> lattices_{&arena_};
   size_t loose_lanes_ = 0;
 };
 
-// Visits the pieces of all lanes in address order, and returns true if a piece starts before an
-// earlier one ends.
+// Returns whether any memory ranges in `lanes` overlap. It visits the ranges in address order, and
+// checks whether one starts before an earlier one ends.
 bool sweep(std::span<Lane> lanes, bool two_sides) {
   auto later = [](const Lane& a, const Lane& b) { return a.start > b.start; };
   std::make_heap(lanes.begin(), lanes.end(), later);
@@ -378,8 +384,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // Of this lane's pieces before the next lane's start, only the last one can overlap another
-    // lane, so the others are skipped.
+    // Skip ahead to where the next lane starts. The skipped memory ranges end before that address,
+    // so they cannot overlap another lane.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

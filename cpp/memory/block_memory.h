@@ -1,9 +1,9 @@
 // BlockMemory describes where a block's bytes are in the caller's memory, as a list of strided
-// runs. Run addresses are integer offsets from the block's origin, so all blocks of one tensor can
-// share one list.
+// arrays ("runs"). The arrays' addresses are relative to a base address per block (its "origin"),
+// so all blocks of one tensor can share one list.
 //
-// Ownership: a description neither copies nor owns the memory, so its creator must keep that alive.
-// Threads: any thread may read a finished BlockMemory. A MemoryCursor belongs to one thread.
+// Ownership: a BlockMemory only points to the memory, which the caller must keep alive.
+// Threads: any thread may read a fully built BlockMemory. A MemoryCursor belongs to one thread.
 #pragma once
 
 #include <array>
@@ -20,7 +20,8 @@ namespace kvstore {
 
 class GpuCall;
 
-inline constexpr size_t kArrayDimsMax = 64;  // Python's buffer protocol has the same limit.
+// An array may have this many dimensions, as in Python's buffer protocol.
+inline constexpr size_t kArrayDimsMax = 64;
 
 // A StridedRun is a multi-dimensional array of contiguous pieces, each `piece_bytes` long. The last
 // dimension varies fastest. make_run() merges dimensions where it can, so a contiguous array
@@ -30,26 +31,27 @@ struct StridedRun {
     uint64_t count;  // The count is always at least 2.
     int64_t stride;  // The stride is in bytes, and may be zero or negative.
   };
-  uintptr_t base = 0;        // `base` is the offset of the first piece from the block's origin.
-  uint64_t piece_bytes = 0;  // An empty run has a piece size of 0 and no dimensions.
+  uintptr_t base = 0;  // This is the offset of the array's first piece from BlockMemory::origin().
+  uint64_t piece_bytes = 0;  // For an empty array, `piece_bytes` is 0 and there are no dimensions.
   std::vector<Dim> dims;
 
   uint64_t bytes() const;
 };
 
-// Makes a run from an array's shape and byte strides, as Python's buffer protocol gives them. Empty
-// `strides` mean C order.
+// Makes a StridedRun from an array's shape and byte strides, as Python's buffer protocol gives
+// them. If `strides` is empty, the array is C-contiguous.
 // REQUIRES: there are at most kArrayDimsMax dimensions, and the array's size and address span fit
 // into int64_t.
 StridedRun make_run(uintptr_t base, uint64_t item_bytes, std::span<const int64_t> shape,
                     std::span<const int64_t> strides);
 
-// Appends `run` to `runs`. An empty run is dropped, and adjacent contiguous runs are merged.
+// Appends a strided array to the list, unless it is empty. The array is merged with the previous
+// one if together they form one contiguous range.
 void append_run(std::vector<StridedRun>* runs, StridedRun run);
 
-// BlockMemory lists the runs of one block in the block's byte order. A contiguous block, which is
-// the common case, needs only an address and a length. Strided blocks of one tensor share their
-// runs.
+// BlockMemory lists, in order, the strided arrays that make up one block. Blocks of the same tensor
+// share that list. A contiguous block, which is the common case, needs only an address and a
+// length.
 class BlockMemory {
  public:
   using Runs = std::vector<StridedRun>;
@@ -59,11 +61,12 @@ class BlockMemory {
   BlockMemory(uintptr_t origin, std::shared_ptr<const Runs> runs);
 
   uint64_t bytes() const { return bytes_; }
-  // Returns the address that the runs are relative to, or the start of a contiguous block.
+  // Returns the base address of the block's strided arrays. For a contiguous block, that is the
+  // address of its first byte.
   uintptr_t origin() const { return origin_; }
   const Runs* runs() const { return runs_.get(); }
-  // Returns whether the pieces are too small to copy efficiently one by one. Such a block should be
-  // copied with MemoryCursor::gather() or scatter().
+  // Returns whether the block's contiguous pieces are too small to copy efficiently one by one.
+  // Such a block should be copied with MemoryCursor::gather() or scatter().
   bool in_small_pieces() const { return in_small_pieces_; }
   // Returns the smallest half-open address range that contains the whole block.
   std::pair<uintptr_t, uintptr_t> bounds() const;
@@ -94,8 +97,8 @@ class MemoryCursor {
   // block.
   // REQUIRES: bytes_max > 0.
   std::span<uint8_t> next(uint64_t bytes_max);
-  // gather() copies the block's next `bytes` into the contiguous buffer `ours`, and scatter()
-  // copies them from it. Both stop at the end of the block.
+  // gather() copies data from the cursor's position in the block into a contiguous buffer.
+  // scatter() copies in the other direction. Both stop at the end of the block.
   void gather(uint8_t* ours, uint64_t bytes);
   void scatter(const uint8_t* ours, uint64_t bytes);
 
@@ -112,16 +115,16 @@ class MemoryCursor {
   uintptr_t piece_ = 0;  // `piece_` is the address of the current piece.
   uint64_t used_ = 0;    // This many bytes of the current piece have been consumed.
   uint64_t piece_bytes_ = 0;
-  // index_[d] is the current piece's index in dimension d of the current run.
+  // index_[d] is the cursor's index along dimension d of the current strided array.
   std::array<uint64_t, kArrayDimsMax> index_;
 };
 
 // Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
 // as a copy destination.
 //
-// Runs with disjoint address ranges cost only a sort; otherwise the cost grows with the number of
-// interleaved pieces. The result is exact, with one exception: a layout whose dimensions do not
-// nest, and which splits into more than a million runs, is assumed to overlap.
+// The check needs only a sort, unless blocks are interleaved in memory; its cost then grows with
+// the number of interleaved pieces. The result is exact, except that a layout with very irregular
+// strides (over a million sub-arrays to check) is assumed to overlap.
 bool any_overlap(std::span<const BlockMemory> blocks);
 // Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);

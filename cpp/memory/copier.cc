@@ -54,7 +54,8 @@ void Copier::run(size_t num_units, bool alone, const std::function<void(size_t)>
   std::erase(jobs_, &job);  // No more worker threads can join the job after this.
   while (!left_.wait_for(lock, kCopierLook, [&] { return job.num_inside == 0; })) {
     lock.unlock();
-    Interrupt::look();  // Only this thread can detect Ctrl-C. The workers see the result and stop.
+    // Only the calling thread can detect Ctrl-C, so it polls here on behalf of the worker threads.
+    Interrupt::look();
     lock.lock();
   }
 }

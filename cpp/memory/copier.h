@@ -1,7 +1,6 @@
 // Copier is a thread pool that runs a large batch of copies in parallel. The calling thread takes
 // part in the work.
-// Threads: several threads may call run() at once. The worker threads need only the memory that the
-// work refers to.
+// Threads: several threads may call run() at once.
 #pragma once
 
 #include <atomic>
@@ -27,11 +26,11 @@ class Copier {
 
   unsigned threads() const { return static_cast<unsigned>(helpers_.size()) + 1; }
 
-  // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. With `alone`,
-  // the caller does all the work itself, which is faster than waking a thread below a few hundred
-  // KiB.
+  // Calls work(i) for each i in [0, num_units), and waits for all calls to finish. If `alone` is
+  // set, everything runs on the calling thread. For copies below a few hundred KiB, that is faster
+  // than waking a worker.
   void run(size_t num_units, bool alone, const std::function<void(size_t)>& work);
-  // Returns a larger pool for work that mostly waits for the network. The pool starts on first use.
+  // Returns a larger thread pool, created on first use, for work that mostly waits for the network.
   Copier& for_sockets();
 
  private:

@@ -16,7 +16,7 @@
 namespace kvstore {
 namespace {
 
-// A limit at or above this value means unlimited, which cgroup v1 reports as a huge number.
+// cgroup v1 reports "no limit" as a huge number, so any value from this one up means unlimited.
 constexpr uint64_t kNoLimit = uint64_t{1} << 62;
 constexpr unsigned kIdMax = 1 << 16;
 constexpr const char* kNodesFolder = "/sys/devices/system/node/";
@@ -86,8 +86,8 @@ std::string MemoryRoom::describe() const {
   return mib_text(available) + " available of the " + mib_text(limit) + " of " + owner;
 }
 
-// The root of the cgroup mount is always included. A container may have its own cgroup mounted
-// there, in which case the paths in /proc/self/cgroup do not exist.
+// The result always includes the root of the cgroup mount. Inside a container, that root may be the
+// container's own cgroup, and the paths in /proc/self/cgroup may not exist.
 std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controller) const {
   std::vector<Cgroup> groups;
   std::ifstream file(root_ + "/proc/self/cgroup");
@@ -123,7 +123,8 @@ unsigned HostLimits::cpu_quota() const {
     std::istringstream words(v2 ? first_line(folder + "cpu.max")
                                 : first_line(folder + "cpu.cfs_quota_us") + " " +
                                       first_line(folder + "cpu.cfs_period_us"));
-    int64_t quota = 0, period = 0;  // Without a limit the quota is "max", or -1.
+    // A cgroup without a CPU limit reports its quota as "max" (v2) or -1 (v1).
+    int64_t quota = 0, period = 0;
     if (words >> quota >> period && quota > 0 && period > 0)
       count = std::min(count, static_cast<uint64_t>((quota - 1) / period + 1));
   }
@@ -151,8 +152,9 @@ MemoryRoom HostLimits::cgroup_memory() const {
            : limit_in(folder + "memory.limit_in_bytes");
     if (limit >= kNoLimit) continue;
     uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
-    // Reclaimable cache does not count as used. The active_file and inactive_file counters suit
-    // this, because they exclude shared memory, which the kernel cannot drop.
+    // Page cache that the kernel can reclaim does not count as used memory. It is measured as
+    // active_file + inactive_file, because those counters exclude shared memory, which cannot be
+    // reclaimed.
     const std::string total = v2 ? "" : "total_";
     for (const std::string& cache :
          fields_in(folder + "memory.stat",
@@ -192,8 +194,8 @@ bool HostLimits::transparent_huge_pages() const {
          line.find("[deny]") == std::string::npos;
 }
 
-// CAP_IPC_LOCK lifts the mlock() limit only in the host's user namespace, which is recognized by a
-// uid_map that covers all users.
+// CAP_IPC_LOCK lifts the mlock() limit only if the process is in the host's user namespace. The
+// process is in that namespace if its uid_map covers all user ids.
 uint64_t HostLimits::lockable_bytes() const {
   const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
   const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;

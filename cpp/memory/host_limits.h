@@ -19,7 +19,8 @@ std::string id_list_text(const IdList& ids);
 struct MemoryRoom {
   uint64_t available = UINT64_MAX;
   uint64_t limit = UINT64_MAX;
-  std::string owner = "the host";  // Messages use this text to say who imposes the limit.
+  // Error messages use this text to say whether the host or a cgroup imposes the limit.
+  std::string owner = "the host";
   std::string describe() const;
 };
 

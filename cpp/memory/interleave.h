@@ -1,8 +1,9 @@
-// Interleave spreads a pool over NUMA nodes, so that one CPU socket's memory does not have to serve
-// all GPUs.
+// The Interleave class spreads the DRAM pool over NUMA nodes, so that one CPU socket's memory does
+// not have to serve all GPUs.
 //
-// It normally calls mbind(), but a container's seccomp filter often forbids that. The fallback is
-// first-touch placement: the populating thread moves to another node's CPUs for each 2 MiB frame.
+// Interleaving normally uses mbind(), but a container's seccomp filter often forbids that call. The
+// fallback is first-touch placement: the thread that faults in the pool moves to the next NUMA node
+// after every 2 MiB.
 #pragma once
 
 #include <span>
@@ -18,15 +19,15 @@ class Interleave {
   static std::string check(const HostLimits& host, const std::string& wanted);
   Interleave(const HostLimits& host, const std::string& wanted);
   void apply(std::span<uint8_t> pool);  // REQUIRES: no page of the pool is populated yet.
-  // Call this before populating a frame. If mbind() has failed, it moves the calling thread to the
-  // CPUs of the NUMA node that should hold the frame.
+  // Call this before faulting in a 2 MiB frame. If mbind() was unavailable, this function moves the
+  // calling thread to the NUMA node that should hold the frame.
   void visit(uint32_t frame) const;
   const std::string& describe() const { return description_; }
 
  private:
   IdList nodes_;  // An empty list leaves page placement to the kernel.
-  // `visit_` holds each NUMA node's CPUs for first-touch placement, and is cleared if mbind()
-  // succeeds.
+  // This list holds the CPUs of each NUMA node. It is needed only for first-touch placement, so it
+  // is cleared if mbind() succeeds.
   std::vector<IdList> visit_;
   std::string description_;
 };

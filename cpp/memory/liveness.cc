@@ -16,8 +16,8 @@ void wake_all(const LivenessWord& word) { syscall(SYS_futex, &word, FUTEX_WAKE, 
 
 }  // namespace
 
-// If set_robust_list fails, the futex is never marked, and clients notice the node's death only
-// when its sockets close.
+// A failure of set_robust_list is tolerated. The kernel then does not signal the node's death
+// through the futex, and clients notice it only when the node's sockets close.
 void LivenessMark::tie_to_this_thread(LivenessWord& word) {
   static_assert(sizeof head_ == sizeof(robust_list_head));
   entry_ = &head_;
@@ -36,13 +36,16 @@ LivenessWatch::LivenessWatch(const LivenessWord& word, std::function<void()> end
         }
         waiting_.store(false);
         if (!owner_ended()) return;
-        wake_all(word_);  // The kernel wakes only one waiter, which must wake the other clients.
+        // When the node dies, the kernel wakes only one waiting client, so that client wakes the
+        // rest.
+        wake_all(word_);
         ended();
       }) {}
 
 LivenessWatch::~LivenessWatch() {
   stopping_.store(true);
-  // The wake-up is repeated, because the thread misses it if it is just about to call FUTEX_WAIT.
+  // The wake-up is sent repeatedly, because it is lost if the thread has not yet entered
+  // FUTEX_WAIT.
   while (waiting_.load()) {
     wake_all(word_);
     std::this_thread::sleep_for(std::chrono::microseconds(50));

@@ -1,12 +1,12 @@
 // Local clients detect a node's death early through a robust futex in shared memory. Waiting for
 // its sockets to close would be too slow after an OOM kill:
 //
-//   1. The kernel kills the node, which unmaps all its memory before it closes its sockets.
-//   2. The clients still map the pool, so no memory is freed.
-//   3. The kernel looks for another process to kill.
+//   1. The OOM killer kills the node, whose sockets close only after all its memory is unmapped.
+//   2. Meanwhile the clients still map the node's shared memory, so none of it is freed.
+//   3. Memory is still short, so the OOM killer kills another process.
 //
-// The kernel marks a robust futex before the unmapping starts, so clients can free the pool in
-// time.
+// The kernel signals a robust futex before it unmaps the dying process's memory. Clients can
+// therefore free the shared pool before the OOM killer strikes again.
 #pragma once
 
 #include <atomic>
@@ -21,7 +21,7 @@ using LivenessWord = std::atomic<uint32_t>;
 // A node uses LivenessMark to make the kernel signal its death to local clients.
 class LivenessMark {
  public:
-  // Makes the kernel mark `word` when the calling thread exits for any reason.
+  // Makes the kernel set FUTEX_OWNER_DIED in `word` when the calling thread exits for any reason.
   // REQUIRES: this object and `word` outlive the thread, and the thread locks no robust mutex.
   void tie_to_this_thread(LivenessWord& word);
 
@@ -34,8 +34,8 @@ class LivenessMark {
   } head_{};
 };
 
-// A client uses LivenessWatch to wait for a node's death. A dedicated thread then calls `ended`
-// once. The constructor throws system_error if that thread cannot start.
+// A client uses LivenessWatch to detect a node's death. A dedicated thread waits for it, and then
+// runs the `ended` callback once. The constructor throws system_error if the thread cannot start.
 class LivenessWatch {
  public:
   LivenessWatch(const LivenessWord& word, std::function<void()> ended);

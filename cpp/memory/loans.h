@@ -1,5 +1,5 @@
-// Loans tracks the caller's memory that running calls are using, so that no call writes memory that
-// another call is reading or writing.
+// The Loans class tracks which user buffers are in use by puts and gets in progress, so that no
+// operation writes to a buffer that another one is reading or writing.
 //
 // Threads: the class is thread-safe.
 // Ownership: a Loan refers to the caller's list of blocks, which must outlive it.
@@ -21,7 +21,7 @@ class Loans {
     ~Loan();
     Loan(const Loan&) = delete;
     Loan& operator=(const Loan&) = delete;
-    // Returns false if the memory overlaps that of another running call, and either call writes to
+    // Returns false if another operation in progress uses the same memory, unless both only read
     // it.
     bool granted() const { return granted_; }
 

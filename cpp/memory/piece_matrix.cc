@@ -20,8 +20,8 @@ constexpr size_t kCacheLineBytes = 64;
 
 enum class CopyKind { kGather, kScatter, kScatterStreaming };
 
-// Stores 16 bytes. With `streaming`, the store is non-temporal, which suits whole cache lines that
-// are not read soon. That made loading into token-major KV pages 1.3 times as fast.
+// Stores 16 bytes. If `streaming` is set, the store is non-temporal, which is faster for whole
+// cache lines that are not read soon. It sped up copies into token-major KV pages by 1.3x.
 // REQUIRES: `to` is 16-byte aligned if `streaming` is set.
 template <bool streaming>
 void store16(uint8_t* to, const void* from) {
@@ -35,8 +35,8 @@ void store16(uint8_t* to, const void* from) {
   std::memcpy(to, from, 16);
 }
 
-// Non-temporal stores need a fence, or the later store that publishes the block could overtake
-// them.
+// Non-temporal stores are weakly ordered. Without a fence, another thread could see the block as
+// complete before its data is visible.
 void finish_stores() {
 #if defined(__x86_64__)
   _mm_sfence();
@@ -58,9 +58,9 @@ void copy_piece(uint8_t* piece, Ours* ours, size_t bytes) {
 }
 
 // ---- transposing -------------------------------------------------------------------------------
-// A square tile, with one 16-byte register per row, is transposed in log2(side) rounds of shuffles.
-// Each round interleaves row i with row i + side/2. This is 12 times as fast as copying one element
-// at a time.
+// An N x N tile is held in N 16-byte registers, one per row, and is transposed in log2(N) rounds of
+// shuffles. Each round interleaves row i with row i + N/2. This is 12 times as fast as copying one
+// element at a time.
 
 template <class T>
 struct Register {
@@ -70,8 +70,8 @@ struct Register {
 template <class T>
 inline constexpr size_t kSide = 16 / sizeof(T);
 
-// Interleaves the elements of the first halves of `a` and `b`, or with `second`, of their second
-// halves.
+// Interleaves the first halves of the vectors `a` and `b`. If `second` is set, it interleaves their
+// second halves instead.
 template <class T, bool second, size_t... i>
 Register<T> zip(Register<T> a, Register<T> b, std::index_sequence<i...>) {
   constexpr size_t first = second ? kSide<T> / 2 : 0;
@@ -102,7 +102,7 @@ void transpose_square(uint8_t* to, int64_t to_stride, const uint8_t* from, int64
     store16<streaming>(to + static_cast<int64_t>(i) * to_stride, &lines[i]);
 }
 
-// Copies between a matrix whose columns are contiguous in memory and the row-major buffer `ours`.
+// Copies between a column-major matrix and a row-major buffer.
 template <CopyKind kind, class T, class Ours>
 void transpose(const PieceMatrix& matrix, Ours* ours) {
   constexpr size_t side = kSide<T>;
@@ -141,7 +141,8 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
 
 // ---- copying without transposing ----------------------------------------------------------------
 
-// A nonzero `fixed` gives the piece size at compile time, so that the compiler can inline the copy.
+// If the template argument `fixed` is nonzero, it is the size of each piece. A constant size lets
+// the compiler inline the copy.
 template <CopyKind kind, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;
@@ -152,7 +153,8 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   };
   Axis outer{matrix.rows, matrix.row_stride, matrix.columns * bytes};
   Axis inner{matrix.columns, matrix.column_stride, bytes};
-  // The loops walk the strided matrix in address order, because only the buffer `ours` is in cache.
+  // The strided matrix is not in the CPU cache, so the loops walk it in address order. The
+  // contiguous buffer is cached, so its access order matters less.
   if (std::abs(outer.stride) < std::abs(inner.stride)) std::swap(outer, inner);
   for (uint64_t i = 0; i < outer.count; ++i) {
     uint8_t* piece = matrix.base + static_cast<int64_t>(i) * outer.stride;

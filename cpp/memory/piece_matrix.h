@@ -7,8 +7,8 @@
 
 namespace kvstore {
 
-// A PieceMatrix has `rows` x `columns` pieces of `piece_bytes` each, whose logical order is
-// row-major. Strides are in bytes, and may be negative.
+// A PieceMatrix is a strided 2-D array whose elements ("pieces") are `piece_bytes` long, and are
+// copied in row-major order. Strides are in bytes, and may be negative.
 struct PieceMatrix {
   uint8_t* base;
   uint64_t piece_bytes;

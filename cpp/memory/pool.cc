@@ -17,7 +17,8 @@ void require_in_pool(bool holds, const char* rule) {
   abort();
 }
 
-// Calls use(frame, first_cell, num_cells) for each run of a large slot's cells within one frame.
+// Splits the extents at 2 MiB frame boundaries, and calls use(frame, first_cell, num_cells) for
+// each resulting range.
 template <class Use>
 void for_each_run(const Extents& extents, Use&& use) {
   for (const Extent& extent : extents) {
@@ -50,7 +51,8 @@ Shape shape_in(SizeClass size_class, uint64_t bytes) {
 
 Shape shape_of(uint64_t bytes) {
   if (bytes > cell_bytes(0)) return shape_in(kLargeClass, bytes);
-  // This binary search finds the smallest cell that fits. Higher classes have smaller cells.
+  // This binary search finds the smallest cell size that fits the block. Cell sizes decrease as the
+  // class number increases.
   SizeClass best = 0;
   SizeClass high = kNumClasses;
   while (best + 1 < high) {
@@ -145,7 +147,7 @@ void Pool::mark_frame_taken(uint32_t frame) {
   --num_free_frames_;
 }
 
-// Takes a free frame, reclaiming an idle frame if necessary.
+// Takes a free 2 MiB frame. If there is none, it reclaims an empty frame from another size class.
 // REQUIRES: the size class that needs the frame has no free cell left.
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
@@ -236,7 +238,8 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
                [&](uint32_t frame, uint32_t, uint32_t cells) { count_taken(frame, cells, taken); });
 }
 
-// Turns an idle frame back into a free frame by destroying its unused slots.
+// Takes an empty frame away from its size class, so that any class can use it. The frame's free
+// slots are destroyed.
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
@@ -260,14 +263,15 @@ void Pool::break_frame(uint32_t frame) {
 
 // ---- large slots -------------------------------------------------------------------------------
 
-// Returns how many cells are available for large slots without eviction.
+// Returns how many 8 KiB cells can be allocated to large blocks without evicting anything.
 uint64_t Pool::free_cells() const {
   const uint64_t frames = uint64_t{num_free_frames_} + idle_.size - num_idle_of_[kLargeClass];
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Adds up to `most` consecutive free cells of a frame to a large slot, and returns their number. It
-// picks the first run that is long enough, or else the longest.
+// Extends a large slot by consecutive free cells of one frame, and returns how many it added.
+// `most` is the number wanted. It uses the first free range that is long enough, or else the
+// longest.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -293,7 +297,7 @@ uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* l
   return best_cells;
 }
 
-// Destroys a free large slot, and frees any frame that has no slots left.
+// Destroys an unused slot for a large block. Any frame that then has no slots becomes free.
 void Pool::break_large(SlotId slot) {
   unlist_large(slot);
   const LargeSlot large = std::move(large_.at(slot));
@@ -325,8 +329,8 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Creates a slot from the next unused cell of the size class's current frame. The slot is not put
-// on a free list.
+// Creates a slot from the next unused cell in the frame that the size class is filling. The slot is
+// not put on a free list.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -389,9 +393,9 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Returns whether a small block should use large cells instead of starting a new frame for its size
-// class. That happens once partly used frames make up a quarter of the pool. A class that has
-// borrowed half a frame's worth of cells gets its own frame anyway.
+// Returns whether a small block should borrow the 8 KiB cells meant for large blocks, instead of
+// claiming a new 2 MiB frame for its size class. Borrowing limits waste once a quarter of all
+// frames are only partly used. After a class has borrowed 1 MiB, it gets its own frame.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -416,7 +420,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // Adding 2 keeps the generation odd (uncommitted), and invalidates older grants and leases.
+  // An odd generation marks the slot as uncommitted. Adding 2 keeps it odd, and invalidates any
+  // reference that an earlier reader or writer still holds.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};
@@ -429,7 +434,8 @@ std::optional<Pool::Taken> Pool::take(uint64_t bytes) {
 
 void Pool::take_each(std::span<const uint64_t> lengths,
                      const std::function<void(size_t, Taken)>& use) {
-  // The lock is released after this many slots, so that other threads can commit and free.
+  // The lock is released after this many allocations, so that a large batch does not stall other
+  // threads.
   constexpr size_t kSlotsPerLock = 256;
   for (size_t i = 0; i < lengths.size();) {
     const std::lock_guard lock(mutex_);

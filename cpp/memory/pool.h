@@ -1,16 +1,16 @@
-// Pool is the allocator for a node's DRAM. It divides a segment into 2 MiB frames, and hands out
-// one slot per block. It knows block sizes, but cannot look up keys.
+// Pool is the allocator for a node's DRAM. It divides the node's shared memory into 2 MiB frames,
+// and makes one allocation (a "slot") per block. It knows block sizes, but cannot look up keys.
 //
-// A frame goes through these states:
-//   1. Free: add_frames() has added it, after it was backed with memory.
+// A 2 MiB frame goes through these states:
+//   1. Free: it is backed with memory, and belongs to no size class.
 //   2. Cut: it is divided into equal cells, like a slab. A small block takes one cell of its size
 //      class. A large block takes as many cells as it needs, from any frames.
 //   3. Idle: none of its cells is in use. It keeps its slots for blocks of the same size, and
 //      becomes free again when another size needs the memory.
 //
-// A slot is granted by take(), committed by commit(), and released from either state by free(). A
-// freed slot keeps its cells, and goes on the free list for its size. A slot's generation only
-// grows; it is even while the slot is committed, and odd otherwise.
+// take() allocates ("grants") a slot, commit() marks its block as fully written, and free()
+// releases it at any point. A freed slot keeps its memory, and goes on the free list for its size.
+// Each slot has an increasing generation counter, which is even only while the slot is committed.
 //
 // Threads: the class is thread-safe. Its mutex is the innermost lock.
 // Ownership: the pool owns only its tables. The Segment owns the memory.
@@ -40,9 +40,9 @@ inline constexpr SlotId kNoSlot = UINT32_MAX;
 inline constexpr uint32_t kNoFrame = UINT32_MAX;
 inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 
-// Blocks of up to 128 KiB use size classes. There are eight classes per power of two, with {8..15}
-// x 2^k cells per frame, so a cell wastes at most a ninth of its size. Larger blocks use a list of
-// 8 KiB cells instead, because a size class could waste up to half.
+// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. There are eight size
+// classes per power of two, so at most a ninth of a cell is wasted. A larger block takes a list of
+// 8 KiB cells instead, because fixed sizes could waste up to half of a 2 MiB frame.
 using SizeClass = uint8_t;
 inline constexpr SizeClass kNumClasses = 89;
 inline constexpr SizeClass kLargeClass = kNumClasses;
@@ -57,16 +57,17 @@ struct Shape {
   auto operator<=>(const Shape&) const = default;
 };
 Shape shape_of(uint64_t bytes);
-// Returns the shape that a block of `bytes` has when it is stored in the given size class.
+// Returns the Shape (size class and cell count) for storing a block of this size in the given
+// class.
 Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
-// slots_in() returns how many slots of a shape fit into `frames` empty frames. frames_for() is its
-// inverse.
+// slots_in() returns how many allocations of the given Shape fit into a number of empty frames.
+// frames_for() returns how many frames a number of such allocations needs.
 uint64_t slots_in(uint64_t frames, const Shape& shape);
 uint64_t frames_for(uint64_t slots, const Shape& shape);
 
-// An EntryRef identifies the block table entry that owns a committed slot. The high bits hold the
-// table stripe, and the low kEntryBits hold the entry's id within that stripe.
+// An EntryRef points from a slot back to its block's entry in the node's block table. The high bits
+// select the table's lock stripe, and the low kEntryBits bits select the entry within that stripe.
 using EntryRef = uint32_t;
 inline constexpr EntryRef kNoEntry = UINT32_MAX;
 inline constexpr unsigned kEntryBits = 24;
@@ -75,11 +76,11 @@ inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 struct PoolUsage {
   uint64_t capacity_bytes = 0;  // The capacity counts only frames that are backed with memory.
   uint64_t free_bytes = 0;      // Free memory includes both free frames and free slots.
-  uint64_t taken_bytes = 0;  // `taken_bytes` is the full size of all granted and committed slots.
+  uint64_t taken_bytes = 0;     // This is the total size of all allocated slots, including padding.
   uint32_t free_frames = 0;
   // `largest_free_run` is the largest number of consecutive free frames.
   uint32_t largest_free_run = 0;
-  uint64_t slots = 0;  // `slots` counts the granted and committed slots.
+  uint64_t slots = 0;  // This many slots are allocated, whether or not they are committed.
 };
 
 class Pool {
@@ -95,24 +96,25 @@ class Pool {
     uint64_t generation = 0;
     Extents extents;
   };
-  // Allocates a slot for `bytes`, or returns nullopt if there is not enough free memory. If many
-  // size classes already have a partly used frame, a new class stores its first blocks in cells of
-  // the large class instead of taking a frame of its own.
+  // Allocates a slot for `bytes`, or returns nullopt if there is not enough free memory. To avoid
+  // many partly used frames, a small block of a rare size may be stored among the large blocks (see
+  // borrows()).
   std::optional<Taken> take(uint64_t bytes);
-  // Allocates a slot for each length, and stops at the first failure. `use` runs under the pool's
-  // lock.
+  // Allocates a slot for each length, and stops at the first failure. Each slot is passed to the
+  // `use` callback, which runs under the pool's lock.
   void take_each(std::span<const uint64_t> lengths, const std::function<void(size_t, Taken)>& use);
   std::optional<Taken> take_in(SizeClass size_class, uint64_t bytes);
-  // Commits a slot: fills in its header, makes its generation even, and returns its size class.
-  // REQUIRES: the slot is granted.
+  // Marks a slot as fully written, and fills in its header. Returns the slot's size class.
+  // REQUIRES: the slot is allocated, and not committed yet.
   SizeClass commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
                    EntryRef entry);
-  // REQUIRES: the slot is granted or committed.
+  // REQUIRES: the slot is allocated. It need not be committed.
   void free(SlotId slot);
 
-  // REQUIRES: the slot stays granted or committed during the call.
+  // REQUIRES: the slot stays allocated during the call.
   Extents extents(SlotId slot, uint64_t length) const;
-  // Returns how many slots of `shape` take() could allocate without eviction, capped at `most`.
+  // Returns how many slots of this shape can be allocated without eviction. The result is capped at
+  // `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
   // An Occupant is a slot in use within a frame. Eviction frees a frame by evicting all its
@@ -132,22 +134,23 @@ class Pool {
     uint64_t length = 0;
     Extents extents;
   };
-  // Returns the slot's location for a later adopt(). REQUIRES: the slot is granted or committed.
+  // Returns the slot's location, which the next process passes to adopt() in a warm restart.
+  // REQUIRES: the slot is allocated.
   Place place_of(SlotId slot, uint64_t length) const;
-  // Grants a slot at the location where the previous process stored a block. Returns nullopt if the
-  // location is invalid or already taken.
+  // In a warm restart, allocates a slot exactly where the previous process stored a block. Returns
+  // nullopt if the location is invalid or already taken.
   // REQUIRES: all slots so far were allocated by adopt().
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // Holes counts, for each size class, the free bytes in its partly used frames. No other class can
-  // use that memory.
+  // This array holds, for each size class, the free bytes in that class's partly used frames. No
+  // other class can use that memory.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
   // Returns a few partly used frames of the size class, emptiest first.
   std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;
-  // Allocates all free cells of a frame, so that take_in() cannot place blocks there while the
-  // frame is being emptied.
+  // Allocates all free cells of a frame, so that no new block is placed there while compaction
+  // empties the frame.
   std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
@@ -168,9 +171,10 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // This many cells belong to slots. In a frame for small blocks, they are the first cells.
+    // This many of the frame's cells are assigned to slots, including free slots. A frame for small
+    // blocks assigns its cells in order from the start.
     uint32_t num_owned = 0;
-    uint32_t num_taken = 0;           // This many cells belong to granted or committed slots.
+    uint32_t num_taken = 0;           // This many of the frame's cells belong to allocated slots.
     std::unique_ptr<SlotId[]> cells;  // cells[i] is the slot that owns cell i, or kNoSlot.
     Neighbours idle;
     Neighbours open;
@@ -193,7 +197,8 @@ class Pool {
   struct LargeSlot {
     uint32_t cells = 0;
     Extents extents;  // Adjacent cells are merged into one extent.
-    // If a small block borrows this large slot, this is the block's own size class.
+    // If this slot holds a small block instead of a large one, this is the block's normal size
+    // class.
     SizeClass borrower = kLargeClass;
   };
   struct FreeList {
@@ -244,21 +249,23 @@ class Pool {
   uint32_t num_free_frames_ = 0;
   uint32_t num_populated_ = 0;
   size_t free_hint_ = 0;          // The search for a free frame starts at this word of free_bits_.
-  FrameList idle_{&Frame::idle};  // Idle frames have a size class, but no cell in use.
+  FrameList idle_{&Frame::idle};  // These frames are empty, but still assigned to a size class.
   uint32_t num_idle_of_[kNumClasses + 1] = {};
-  // Open frames hold large blocks, and still have cells that belong to no slot.
+  // These frames hold large blocks, and still have unassigned cells.
   FrameList open_{&Frame::open};
   uint64_t num_open_cells_ = 0;
-  // `num_kept_cells_` counts the cells of large slots that are on a free list.
+  // The slots in free_large_ hold this many cells in total.
   uint64_t num_kept_cells_ = 0;
   std::vector<Slot> slots_;
   std::vector<SlotId> vacant_slots_;
   FreeList free_small_[kNumClasses];
   // carving_[c] is the frame from which size class c creates new slots, or kNoFrame.
   uint32_t carving_[kNumClasses];
-  std::map<uint32_t, FreeList> free_large_;  // Each cell count has its own free list.
+  // Free slots for large blocks are kept in one list per size. The key is the size in cells.
+  std::map<uint32_t, FreeList> free_large_;
   std::unordered_map<SlotId, LargeSlot> large_;
-  // num_borrowed_[c] counts the large cells that hold blocks of size class c.
+  // num_borrowed_[c] is the number of 8 KiB cells that small blocks of size class c have borrowed
+  // from the frames for large blocks.
   uint64_t num_borrowed_[kLargeClass + 1] = {};
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;

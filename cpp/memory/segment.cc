@@ -25,7 +25,8 @@ namespace {
 
 // At least this much host memory must remain free once the pool is fully populated.
 constexpr uint64_t kSpareBytes = uint64_t{64} << 20;
-// A growing pool leaves up to this much memory free, because the inference engine may grow too.
+// A pool that grows on demand leaves up to this much host memory free, because the inference engine
+// may need more memory later.
 constexpr uint64_t kGrowingSpareBytesMax = uint64_t{4} << 30;
 constexpr uint64_t kBytesPerPageTableByte = 512;  // An 8-byte page table entry maps 4 KiB.
 constexpr uint64_t kBytesPerPopulatingThread = uint64_t{1} << 30;
@@ -55,8 +56,8 @@ PrivateSlab::PrivateSlab(size_t bytes)
 
 PrivateSlab::~PrivateSlab() { munmap(mapping_, bytes_ + kBytes); }
 
-// The page type is chosen before free memory is checked, because the kernel does not count reserved
-// huge pages as available memory.
+// Whether to use reserved huge pages is decided first. The free-memory check depends on that
+// choice, because the kernel does not count reserved huge pages as available memory.
 std::unique_ptr<Segment> Segment::create(const Options& options, std::string* error) {
   if (options.bytes > uint64_t{UINT32_MAX / 2} * kFrameBytes) {
     *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
@@ -113,8 +114,8 @@ bool Segment::fits(std::string* error) {
     return true;  // Huge pages are never swapped out, so the mlock() limit does not apply.
   }
   if (options_.grow) {
-    // A growing pool is capped at the host's memory, because its tables are allocated in full up
-    // front.
+    // Even a pool that grows on demand is capped at the host's total memory, because its metadata
+    // is allocated up front for the maximum size.
     if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
       add_notice("warning", pool + " cannot grow beyond the host's " + mib_text(total));
       num_frames_ = static_cast<uint32_t>(total / kFrameBytes);
@@ -155,7 +156,8 @@ bool Segment::make_file(std::string* error) {
   return true;
 }
 
-// Reuses the previous process's memfd. Its memory is already allocated, so no limit is checked.
+// In a warm restart, reuses the previous process's memfd. That memory is already allocated, so the
+// memory limits are not checked.
 bool Segment::keep_file(std::string* error) {
   struct stat found {};
   data_fd_ = fcntl(options_.kept_fd, F_DUPFD_CLOEXEC, 0);
@@ -196,8 +198,8 @@ bool Segment::map_data(std::string* error) {
 }
 
 bool Segment::map_headers(std::string* error) {
-  // The header file is sized for the maximum number of slots. It is sparse, so unused headers cost
-  // no memory.
+  // The memfd for the slot headers is sized for the maximum number of slots. It is sparse, so
+  // unused headers cost no memory.
   slots_max_ = static_cast<uint32_t>(
       std::min<uint64_t>(uint64_t{num_frames_} * kSlotsPerFrameMax, uint64_t{kNoSlot} - 1));
   header_bytes_ = uint64_t{slots_max_} * sizeof(SlotHeader);
@@ -216,7 +218,8 @@ bool Segment::map_headers(std::string* error) {
   headers_ = static_cast<SlotHeader*>(mapped);
   madvise(mapped, file_bytes, MADV_DONTFORK);
   madvise(mapped, file_bytes, MADV_DONTDUMP);
-  // After sealing, no process can map the headers writable. The existing mapping stays writable.
+  // The seal stops any process from creating a writable mapping of the slot headers. The node's
+  // existing mapping stays writable.
   if (fcntl(header_fd_, F_ADD_SEALS,
             F_SEAL_FUTURE_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) {
     *error = errno == EINVAL ? "kvstore needs Linux 5.1 or later, to seal the pool's headers"
@@ -240,8 +243,8 @@ unsigned Segment::populating_threads() const {
   return static_cast<unsigned>(std::clamp<uint64_t>(bytes() / kBytesPerPopulatingThread, 1, cpus));
 }
 
-// Each system call populates only one frame, because it blocks mmap(), and so possibly malloc(), in
-// all other threads of the process.
+// Memory is faulted in only 2 MiB per system call. While such a call runs, all other threads of the
+// process block in mmap(), and therefore possibly in malloc().
 bool Segment::populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error) {
   std::vector<std::string> errors(count);
   helpers.run(count, false, [&](size_t i) {

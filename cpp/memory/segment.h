@@ -24,23 +24,28 @@ namespace kvstore {
 // SlotHeader is the shared metadata of one slot. The node writes it, and local clients only read
 // it.
 struct SlotHeader {
-  std::atomic<uint64_t> generation;  // The generation is even only while the slot is committed.
-  uint64_t length;                   // `length` is the block's length in bytes.
-  uint64_t offset;  // The slot's first extent starts at this offset in the segment.
+  // This counter is even while the slot holds a fully written block, and odd otherwise.
+  std::atomic<uint64_t> generation;
+  uint64_t length;  // `length` is the block's length in bytes.
+  uint64_t offset;  // The slot's first contiguous range starts at this offset in the shared memory.
   uint32_t num_extents;
-  uint32_t content_id;  // The content id is the CRC32C of the block's part checksums.
+  // The content id identifies the block's bytes. It is a CRC32C over the block's list of checksums.
+  uint32_t content_id;
   BlockKey key;
 };
 static_assert(sizeof(SlotHeader) == 64);
 
-// SegmentTail is stored at the end of the header file, where a client finds it by the file's size.
+// SegmentTail is stored at the very end of the memfd that holds the slot headers, so a client can
+// compute its offset from the memfd's size.
 struct SegmentTail {
   LivenessWord liveness;
-  // `num_needs` counts the reasons to keep the pool's pages after the node dies. If it is zero at
-  // that point, a client frees the pages, and all clients discard whatever they copy afterwards.
+  // `num_needs` is a reference count that keeps the pool's memory alive after the node dies. If the
+  // count is zero when the node dies, a client frees the memory, and all clients discard any data
+  // that they read from the pool afterwards.
   //
-  // The reasons are open hits and views, older clients that do not know this rule, a pending warm
-  // restart, and reserved huge pages, where touching a freed page can raise SIGBUS.
+  // A reference to the pool's memory is held by each leased prefix hit, each zero-copy view, each
+  // client too old to know this counter, and a clean stop or warm restart. A pool on reserved huge pages
+  // always holds one, because touching a freed huge page can raise SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
@@ -49,8 +54,10 @@ class Segment {
   struct Options {
     uint64_t bytes = 0;        // The size is rounded up to whole 2 MiB frames.
     bool lock_memory = false;  // With `lock_memory`, each frame is mlock()ed as it is populated.
-    bool grow = false;  // A growing pool may be larger than the memory that is available now.
-    // The values are "on", "off" and "auto", which uses reserved huge pages if there are enough.
+    // If this is set, the pool grows on demand, so `bytes` may exceed the memory available now.
+    bool grow = false;
+    // The value is "on", "off" or "auto". With "auto", reserved huge pages are used if there are
+    // enough.
     std::string huge_pages = "auto";
     std::string numa = "auto";  // The value is "auto", "local" or a list of NUMA nodes.
     std::string host_root{};    // Tests set this to a directory with a fake /proc and /sys.
@@ -59,9 +66,9 @@ class Segment {
     int kept_fd = -1;
   };
 
-  // Creates a segment. Only one frame is populated, so the call is fast for any size. Returns null
-  // and sets `error` if, for example, the host or cgroup lacks memory or the mlock() limit is too
-  // low.
+  // Creates a segment. Only the first 2 MiB are faulted in, so the call is fast for any size.
+  // Returns null and sets `error` if, for example, the host or cgroup lacks memory or the mlock()
+  // limit is too low.
   static std::unique_ptr<Segment> create(const Options& options, std::string* error);
   ~Segment();
   Segment(const Segment&) = delete;
@@ -71,9 +78,9 @@ class Segment {
   // may change the CPU affinity of the calling thread and of the `helpers` threads.
   bool populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error);
   unsigned populating_threads() const;  // Returns a suitable thread count for populate().
-  // Call shortage() before populating each group of this many frames, and stop if it returns a
-  // message. The check is needed because populate() does not fail when ordinary memory runs out:
-  // the OOM killer runs instead.
+  // While populating the pool, call shortage() once per this many frames, and stop if it reports a
+  // lack of memory. populate() cannot detect that itself: running out of memory triggers the OOM
+  // killer instead of an error.
   static constexpr uint32_t kFramesPerCheck = 16;
   std::string shortage() const;
 
@@ -106,7 +113,8 @@ class Segment {
   const HostLimits host_;
   Interleave interleave_;
   uint8_t* data_ = nullptr;
-  void* reservation_ = nullptr;  // This larger mapping contains data_ at a 2 MiB boundary.
+  // This mapping is slightly larger than the pool, so that data_ can be aligned to 2 MiB inside it.
+  void* reservation_ = nullptr;
   uint64_t reservation_bytes_ = 0;
   SlotHeader* headers_ = nullptr;
   uint64_t header_bytes_ = 0;
@@ -116,8 +124,9 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Splits bytes [first, end) of a block at extent and part boundaries, and calls use(part_index,
-// piece, is_last_piece_of_part) for each piece.
+// Splits bytes [first, end) of a block into contiguous pieces, none of which spans two of the
+// block's separately checksummed parts. Calls use(part_index, piece, is_last_piece_of_part) for
+// each.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {
