@@ -19,10 +19,11 @@ inline constexpr int kHighestPriority = -100;  // The driver clamps stream prior
 inline constexpr unsigned kDisableTiming = 2;  // A CUDA event with this flag records no timestamp.
 // The PORTABLE and DEVICEMAP flags make pinned host memory addressable by every GPU.
 inline constexpr unsigned kPortableMapped = 3;
-inline constexpr int kInStreamOrder = 1;  // A batched copy reads its sources in stream order.
+// This attribute makes a batched copy read its source memory in CUDA stream order.
+inline constexpr int kInStreamOrder = 1;
 // In the relaxed capture mode, a thread's calls do not invalidate a CUDA graph capture.
 inline constexpr int kRelaxed = 2;
-// This flush target selects the GPUDirect RDMA writes to the current context's GPU.
+// This argument makes the driver flush the GPUDirect RDMA writes that target the current GPU.
 inline constexpr int kThisContext = 0;
 // This flush scope makes RDMA writes visible to the GPU that owns the memory.
 inline constexpr int kForItsWork = 100;

@@ -15,7 +15,9 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kCheckers = 8;  // A core checksums about 10 GB/s, and PCIe 5 carries 55 GB/s.
+// Up to this many threads compute checksums for one GPU, because a core checksums only about 10
+// GB/s while PCIe 5 carries 55 GB/s.
+constexpr unsigned kCheckers = 8;
 
 struct Process {
   std::mutex mutex;
@@ -82,8 +84,8 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 
 }  // namespace
 
-// Exceeding the CPU quota throttles the whole cgroup, including the engine. Each GPU's share of the
-// quota therefore leaves one CPU for the engine's kernel launches.
+// Divides the cgroup's CPU quota among the GPUs, and leaves one CPU per GPU for the inference
+// engine. If checksum threads exceeded the quota, Linux would throttle the engine as well.
 unsigned checking_threads(const HostLimits& host, unsigned gpus) {
   const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
   return std::min({share, host.cpus(), kCheckers});

@@ -29,9 +29,8 @@
 
 namespace kvstore {
 
-// Pinning host memory uses GPU memory for page tables. vLLM leaves only 512 MiB of GPU memory to
-// code outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES), so pinning may use half of that by
-// default.
+// Pinning host memory consumes GPU memory, for the GPU's page tables. The default limit is half of
+// the 512 MiB that vLLM leaves for allocations outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES).
 inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
 
 // DeviceReport lists the host's GPUs for diagnostics. If they cannot be listed, `error` says why.
@@ -100,14 +99,15 @@ class HostPin {
 // GpuPaths says which copy methods a GPU uses. The self-test and the KVSTORE_GPU_* environment
 // variables determine the values.
 struct GpuPaths {
-  // If the gather/scatter kernel is null, the CPU reorders blocks, and no pool is pinned.
+  // This is the gather/scatter CUDA kernel. If it is null, the CPU converts the blocks' layout
+  // instead, and the DRAM pool is not pinned.
   void* kernel = nullptr;
-  bool batches = false;                   // The driver can submit many copies in one call.
-  bool pins = false;                      // The GPU can access registered host memory.
-  unsigned sms = 8;                       // A kernel launch uses at most this many SMs.
-  unsigned checkers = 1;                  // This many CPU threads compute checksums for the GPU.
+  bool batches = false;   // The driver can submit many copies in one call.
+  bool pins = false;      // The GPU can access host memory that was pinned with cuMemHostRegister.
+  unsigned sms = 8;       // A kernel launch uses at most this many SMs.
+  unsigned checkers = 1;  // This many CPU threads compute checksums for the GPU.
   std::optional<uint64_t> pin_bytes_max;  // At most this many bytes of each pool are pinned.
-  // The page tables for pinned pools may use this much GPU memory.
+  // The GPU's page tables for pinned host memory may use at most this much GPU memory.
   uint64_t pin_budget_bytes = kPinBudgetBytes;
   std::string why_staged, why_unbatched, why_unpinned;
   bool direct() const { return kernel != nullptr; }
@@ -125,9 +125,9 @@ class Device {
   Device(const Device&) = delete;
   Device& operator=(const Device&) = delete;
 
-  // Current is a scope guard that makes the GPU's context current on this thread. It also selects
-  // the relaxed capture mode, so that driver calls do not invalidate a CUDA graph that another
-  // thread is capturing. A nested guard for the same GPU makes no driver calls.
+  // This scope guard makes the GPU's CUDA context current on this thread. It also selects the
+  // relaxed capture mode, so that driver calls do not invalidate a CUDA graph that another thread
+  // is capturing. A nested guard for the same GPU makes no driver calls.
   class Current {
    public:
     explicit Current(const Device& device);
@@ -143,7 +143,7 @@ class Device {
     const Device& device_;
     const Device* const outer_;
     int pushed_ = cuda::kSuccess;
-    // While the guard is active, this holds the thread's previous capture mode.
+    // The thread's previous CUDA graph capture mode is saved here, and restored by the destructor.
     int capture_mode_ = cuda::kRelaxed;
   };
 
@@ -152,8 +152,8 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Describes the copy path for the user. Returns `direct` if the gather/scatter kernel is in use,
-  // and otherwise a text that explains why copies are staged.
+  // Describes for the user how blocks are copied. If the gather/scatter kernel is in use, it
+  // returns its argument unchanged. Otherwise it explains why copies go through a staging buffer.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.
@@ -167,15 +167,15 @@ class Device {
   // it returns false and sets `error`.
   bool flush_rdma_writes(std::string* error) const;
 
-  // Lends a CUDA stream to one thread, or returns null and sets `error`. give_stream() caches it
-  // for reuse, because pinning its buffers is slow, and freeing them waits for the engine's
-  // streams.
+  // Lends a CUDA stream to one thread, or returns null and sets `error`. Return it with
+  // give_stream(). Streams are reused because their pinned buffers are slow to allocate, and
+  // freeing a buffer blocks until the inference engine's GPU work is done.
   std::unique_ptr<DeviceStream> take_stream(std::string* error) const;
   void give_stream(std::unique_ptr<DeviceStream> stream) const;
   // Returns the thread pool that checksums this GPU's transfers. One core cannot keep up with PCIe.
   Copier& checkers() const;
   std::atomic<uint32_t>& calls_running() const { return calls_running_; }
-  // Returns the counter of GPU memory that the page tables of all pinned pools use.
+  // Returns a counter of the GPU memory that is spent on page tables for pinned host memory.
   std::atomic<uint64_t>& pin_cost_bytes() const { return pin_cost_bytes_; }
 
  private:
@@ -187,8 +187,9 @@ class Device {
 
   mutable std::mutex preparing_;
   mutable std::atomic<bool> prepared_{false};
-  mutable GpuPaths paths_;  // The paths do not change once prepare() has succeeded.
-  // The self-test's memory stays allocated, because freeing it would wait for the engine's streams.
+  mutable GpuPaths paths_;  // The chosen copy methods do not change once prepare() has succeeded.
+  // The self-test's memory stays allocated, because freeing CUDA memory blocks until the inference
+  // engine's GPU work is done.
   mutable std::shared_ptr<void> test_memory_;
 
   mutable std::mutex mutex_;

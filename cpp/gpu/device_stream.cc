@@ -8,9 +8,9 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
-// DMA is used if the pieces average at least this size. It is then as fast as the kernel, and takes
-// no SMs from the model. Without batching, each piece costs a driver call, so the threshold is
-// higher.
+// DMA replaces the copy kernel if a block's contiguous pieces average at least this size. DMA is
+// then just as fast, and takes no SMs from the model. A higher threshold applies if the driver
+// cannot batch copies, because each piece then costs a driver call.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
 constexpr uint64_t kSinglePieceBytesMin = uint64_t{1} << 20;
 // Batches are kept small, because NVIDIA driver 580 is reported to crash or hang on batches of tens
@@ -58,7 +58,8 @@ std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const Gpu
 DeviceStream::~DeviceStream() {
   const Device::Current current(device_);
   const CudaDriver& driver = device_.driver();
-  driver.synchronize(stream_);  // Even if this call fails, no copy is in flight afterwards.
+  // The result is ignored, because no copy is in flight afterwards even if the call fails.
+  driver.synchronize(stream_);
   driver.destroy_stream(stream_);
   for (void* const memory : {halves_[0].memory, halves_[1].memory, table_.memory}) {
     if (memory != nullptr) driver.free_host(memory);
@@ -150,7 +151,8 @@ bool DeviceStream::launch(std::span<const BlockSpan> spans, FlatStride flat, Gpu
     std::string full;
     device_table_ = device_.allocate(table_.bytes, &full);
   }
-  // If the GPU has no memory left for the table, the kernel reads it from pinned host memory.
+  // If no GPU memory is left for the copy kernel's input table, the kernel reads the table from
+  // pinned host memory.
   const auto on_host = reinterpret_cast<uintptr_t>(host);
   const uint64_t address = device_table_ == nullptr ? on_host : device_table_->address();
   kernel::Launch argument = table.write(host, address, flow == GpuFlow::kToGpu);

@@ -1,9 +1,10 @@
-// DeviceStream copies blocks between the engine's KV pages and flat memory, such as the pinned
-// pool, on a private CUDA stream. It uses batched DMA for large pieces, and the gather/scatter
-// kernel for small ones.
+// DeviceStream copies blocks between the engine's KV pages and a contiguous buffer, such as the
+// pinned DRAM pool, on a private CUDA stream. It uses batched DMA if a block consists of large
+// contiguous pieces, and the gather/scatter kernel otherwise.
 //
 // Threads: only one thread may use an object at a time.
-// Ownership: the object owns the CUDA stream, two pinned staging buffers, and the kernel's table.
+// Ownership: the object owns the CUDA stream, two pinned staging buffers, and the copy kernel's
+// input table.
 #pragma once
 
 #include <array>
@@ -37,8 +38,9 @@ class DeviceStream {
   DeviceStream(const DeviceStream&) = delete;
   DeviceStream& operator=(const DeviceStream&) = delete;
 
-  // Returns staging buffer `half` (0 or 1), grown to at least `bytes`. The CPU can work on one
-  // buffer while the GPU copies the other. On failure it returns null and sets `error`.
+  // Returns one of the two staging buffers (`half` is 0 or 1), grown to at least `bytes`. The CPU
+  // can work on one buffer while the GPU copies the other. On failure it returns null and sets
+  // `error`.
   // REQUIRES: no copy is in flight on this buffer.
   uint8_t* memory(size_t half, uint64_t bytes, std::string* error);
 
@@ -70,9 +72,9 @@ class DeviceStream {
   std::array<PinnedBuffer, 2> halves_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
-  // Buffers that were replaced by larger ones stay allocated, because freeing them would wait for
-  // all streams of the GPU, including the engine's. Sizes double, so the waste is less than the
-  // memory in use.
+  // Buffers that were replaced by larger ones stay allocated, because freeing CUDA memory blocks
+  // until the whole GPU is idle. Each replacement doubles the size, so the old buffers together are
+  // smaller than the current one.
   std::vector<void*> outgrown_;
   std::vector<std::unique_ptr<DeviceMemory>> outgrown_tables_;
 };

@@ -1,12 +1,14 @@
-// The gather/scatter kernel copies blocks between an engine's strided KV pages and flat memory (the
-// pinned pool or a staging buffer), and converts their layout as it copies.
+// The gather/scatter kernel copies blocks between an engine's strided KV pages and a contiguous
+// ("flat") buffer, and converts their layout as it copies. The flat buffer is the pinned DRAM pool
+// or a staging buffer.
 //
-// A Move is a byte range of one block, and is divided into tiles. A warp copies one tile at a time,
-// in the order of the flat memory, so that its accesses cross PCIe as full packets.
+// Each Move struct describes one byte range of a block to copy. The range is divided into tiles,
+// and a warp copies one tile at a time. The warp accesses the flat buffer sequentially, so that it
+// fills whole PCIe packets.
 //
-// gather_scatter.cu has the entry point, and host code shares the types in this file. The file
-// includes nothing, because NVRTC has no standard library. After changing the code, run make_ptx.py
-// and then tests/cpp/translate_ptx.py.
+// The kernel's entry point is in gather_scatter.cu. This header is also used by host code, and has
+// no #includes, because NVRTC has no standard library. After changing the code, run make_ptx.py and
+// then tests/cpp/translate_ptx.py.
 #pragma once
 
 #ifdef __CUDACC__
@@ -42,25 +44,27 @@ struct Divisor {
   }
 };
 
-// A Shape describes consecutive strided runs of a block (block_memory.h) that differ only in their
-// base address, as the layers of a model do.
+// A Shape describes consecutive strided arrays of a block that have the same sizes and strides, but
+// different base addresses. Typically there is one such array per model layer.
 struct Shape {
   Divisor piece_bytes;
   Divisor counts[kDims];  // The innermost dimension comes first, and unused ones have count 1.
   u64 strides[kDims];
-  u32 first_byte;  // The shape starts at this byte offset within the block.
+  // The data that this Shape describes starts at this byte offset within the block.
+  u32 first_byte;
   u32 first_base;
 };
 
 struct Move {
-  u64 origin;      // The block's strided runs are relative to this GPU address.
-  u64 flat;        // Byte 0 of the block corresponds to this address in the flat memory.
-  u32 first_byte;  // The move covers bytes [first_byte, end_byte) of the block.
+  u64 origin;  // The block's offsets into the KV pages are relative to this GPU address.
+  u64 flat;    // This is the address of the block's first byte in the DRAM pool or staging buffer.
+  u32 first_byte;  // Bytes [first_byte, end_byte) of the block are copied.
   u32 end_byte;
   u32 first_tile;
   u32 end_tile;
   u32 shape;
-  // The access size is 1, 2, 4, 8 or 16 bytes, and divides every address and length of the move.
+  // Each load and store moves this many bytes: 1, 2, 4, 8 or 16. All addresses and lengths of the
+  // copy are multiples of it.
   u32 word_bytes;
 };
 
@@ -68,8 +72,8 @@ struct Launch {
   u64 moves;  // `moves`, `shapes` and `bases` are addresses of arrays that the GPU can read.
   u64 shapes;
   u64 bases;
-  // The kernel accesses `flat_width` bytes out of every `flat_stride` bytes of the flat memory.
-  // This lets a tensor-parallel rank read only its own attention heads.
+  // In the DRAM pool or staging buffer, the kernel accesses only `flat_width` bytes out of every
+  // `flat_stride` bytes. This lets a tensor-parallel rank read only its own attention heads.
   Divisor flat_width;
   u64 flat_stride;
   u32 num_moves;
@@ -140,7 +144,7 @@ KVSTORE_KERNEL_CODE void copy_tile(const Launch& launch, const Move& move, const
   copy_words<unsigned char>(sources, targets, count, memory);
 }
 
-// Returns the index of the move that contains `tile`, by binary search from index `first`.
+// Returns the index of the Move that `tile` belongs to. The binary search starts at index `first`.
 template <class Memory>
 KVSTORE_KERNEL_CODE u32 find_move(const Launch& launch, u32 first, u32 tile, Memory& memory) {
   for (u32 last = launch.num_moves - 1; first < last;) {

@@ -1,6 +1,6 @@
-// GpuCall holds the shared state of one put or get whose blocks are in GPU memory. Each block
-// points to the call (BlockMemory::gpu), so every transport and thread can see that the CPU must
-// not access the block directly.
+// GpuCall holds the shared state of one put or get whose blocks are in GPU memory. Each block has a
+// pointer to the GpuCall (BlockMemory::gpu), which tells any code that handles the block that the
+// CPU must not access it directly.
 #pragma once
 
 #include <algorithm>
@@ -30,13 +30,13 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // Returns how many bytes a save copies from the GPU at a time. Smaller slices would cost more
-  // driver calls (three each). Larger ones would add latency, because checksumming the last slice
-  // cannot overlap with a copy.
+  // A put copies its data from the GPU in slices of the returned size, and checksums one slice
+  // while it copies the next. Smaller slices would need more driver calls (three per slice). Larger
+  // slices would add latency, because nothing overlaps the last slice's checksum.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
-  // An EngineWait waits for the GPU work that the engine submitted before this call, and sets
-  // `*waited` if it had to block. Set it before sharing the call with other threads.
+  // This callback waits for the GPU work that the inference engine submitted before the put or get,
+  // and sets `*waited` if it had to block. Install it before other threads use the GpuCall.
   using EngineWait = std::function<Status(bool* waited, std::string* error)>;
   void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
   // Waits for the engine's earlier GPU work, and returns whether its KV pages may now be accessed.
@@ -56,7 +56,7 @@ class GpuCall {
   // Returns why the wait for the engine's GPU work was abandoned, or kOk if it was not.
   Status gave_up() const { return gave_up_.load(); }
 
-  // Records the call's first error, which stops its remaining copies.
+  // Records an error, which stops the remaining copies of this put or get. The first error is kept.
   void fail(const std::string& error) {
     const std::lock_guard lock(mutex_);
     if (error_.empty()) error_ = error;
@@ -89,8 +89,9 @@ class CallStream {
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
     noted(stream_ != nullptr);
-    // A call counts as running only while it holds a stream, so a save that is still waiting for
-    // its engine step does not count.
+    // Background pinning pauses while this counter is nonzero. A put or get is counted only while
+    // it holds a CUDA stream, so a queued put that is waiting for the engine does not delay
+    // pinning.
     call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {

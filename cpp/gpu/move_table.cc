@@ -44,7 +44,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   if (!is_new) return known->second;
   const size_t first = shapes_.size();
   if (block.runs() == nullptr) {
-    // All contiguous blocks share one shape, which is a single piece of the maximum size.
+    // A contiguous block is described as one piece of the maximum size, so that contiguous blocks
+    // of any length can share one Shape.
     add_run({0, kernel::kBytesMax, {}}, first);
   } else {
     for (const StridedRun& run : *block.runs()) add_run(run, first);
@@ -52,8 +53,9 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   return known->second = {first, shapes_.size()};
 }
 
-// Adds a run to the table, reusing the block's previous Shape if the sizes and strides match. Outer
-// dimensions beyond the kernel's limit (kDims) are expanded into a list of base addresses.
+// Adds a strided array to the table, and reuses the block's previous Shape if the sizes and strides
+// match. The kernel handles only kDims dimensions, so any further outer dimensions are expanded
+// into a list of base addresses.
 void MoveTable::add_run(const StridedRun& run, size_t first_shape) {
   if (run.piece_bytes == 0) return;
   const bool follows = shapes_.size() > first_shape;

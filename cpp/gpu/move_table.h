@@ -1,5 +1,5 @@
-// MoveTable builds the input arrays of the gather/scatter kernel from a list of block ranges. Its
-// size grows with the number of blocks plus the number of layers, not with their product.
+// MoveTable builds the input arrays of the gather/scatter kernel from a list of byte ranges to
+// copy. The table's size is O(blocks + layers), not O(blocks * layers).
 // Threads: only one thread may use a table at a time.
 #pragma once
 
@@ -13,16 +13,18 @@
 
 namespace kvstore {
 
-// A BlockSpan pairs a byte range of a block on the GPU with its location in flat memory.
+// A BlockSpan is a byte range of a GPU block, plus the block's address in the DRAM pool or staging
+// buffer.
 struct BlockSpan {
   const BlockMemory* block;
   uint64_t first;
   uint64_t bytes;
-  uintptr_t flat;  // Byte 0 of the block corresponds to this address, even if `first` is not 0.
+  // This is the buffer address of the block's byte 0, even if the span starts later in the block.
+  uintptr_t flat;
 };
 
-// FlatStride describes flat memory that holds `width` bytes of the block every `stride` bytes. A
-// width of 0 means that the block is contiguous.
+// FlatStride describes a buffer in which a block is stored as pieces of `width` bytes that start
+// `stride` bytes apart. A width of 0 means that the block is contiguous.
 struct FlatStride {
   uint64_t width = 0;
   uint64_t stride = 0;
@@ -38,15 +40,15 @@ class MoveTable {
   MoveTable(std::span<const BlockSpan> spans, FlatStride flat);
 
   uint64_t bytes() const;
-  // Writes the table to `host`, and returns the kernel's argument. The caller must make the table
-  // available at the GPU address `device`.
+  // Writes the table into the buffer `host`, and returns the kernel's launch argument. Before the
+  // launch, the caller must make the table readable at the GPU address `device`.
   kernel::Launch write(uint8_t* host, uint64_t device, bool to_gpu) const;
 
  private:
   struct ShapeExtent {
     uint64_t end_byte;
-    // `offsets` is the bitwise OR of the shape's lengths, strides and bases. Its lowest set bit
-    // limits the kernel's access size.
+    // This is the bitwise OR of the Shape's lengths, strides and base addresses. Its lowest set bit
+    // is their common alignment, which limits the width of the kernel's loads and stores.
     uint64_t offsets;
   };
   struct Shapes {

@@ -52,8 +52,8 @@ Packing::Layout Packing::make_layout(const BlockMemory::Runs& runs) {
   return layout;
 }
 
-// Lays out one strided run in the staging buffer. The dimensions keep their logical order, but get
-// dense strides, assigned from the smallest GPU stride to the largest.
+// Lays out one strided array in the staging buffer. The elements keep the order that they have in
+// GPU memory, but the gaps between them are removed.
 void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
                           BlockMemory::Runs* runs) {
   std::vector<size_t> order(run.dims.size());
@@ -63,9 +63,10 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
   uint64_t packed = run.piece_bytes;
   uintptr_t base = host;
   std::vector<int64_t> shape(order.size()), strides(order.size());
-  // A dimension with gaps on the GPU needs a separate copy for each of its indices.
+  // These dimensions are not contiguous on the GPU, so each index along them needs its own copy.
   std::vector<StridedRun::Dim> gapped;
-  std::vector<uint64_t> steps;  // `steps` holds the host strides of the dimensions with gaps.
+  // steps[i] is the stride of dimension gapped[i] in the staging buffer.
+  std::vector<uint64_t> steps;
   for (const size_t i : order) {
     const auto [count, stride] = run.dims[i];
     const int64_t distance = std::abs(stride);
@@ -113,8 +114,8 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
     for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {
-    // The first bytes of a strided block may be scattered, so both layouts are walked piece by
-    // piece.
+    // Only the start of the block is wanted, so the precomputed whole-block copies do not apply.
+    // The GPU layout and the host layout are walked piece by piece instead.
     MemoryCursor device(memory, 0), host(on_host_[block], 0);
     while (bytes > 0) {
       const std::span<uint8_t> theirs = device.next(bytes);

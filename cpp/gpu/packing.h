@@ -1,9 +1,9 @@
-// Packing lays out GPU blocks in a host staging buffer when the gather/scatter kernel is not used.
-// The buffer keeps the GPU's byte order, without gaps, so each contiguous GPU range needs only one
-// DMA copy.
+// The Packing class lays out GPU blocks in a host staging buffer when the gather/scatter kernel is
+// not used. The data is arranged as in GPU memory, but without gaps, so each contiguous GPU range
+// needs only one DMA copy.
 //
-// For example, a KV page with interleaved heads and tokens is copied whole. The CPU then reorders
-// it while it copies and checksums the block.
+// For example, a KV page with interleaved heads and tokens takes a single DMA copy. The CPU
+// converts the layout later, when it copies the block out of the staging buffer and checksums it.
 // Threads: only one thread may use an object at a time.
 #pragma once
 
@@ -23,11 +23,11 @@ class Packing {
   // REQUIRES: `host` has room for all blocks, and `blocks` outlives this object.
   Packing(std::span<const BlockMemory> blocks, uint8_t* host);
 
-  // Returns a view of each block in the staging buffer, with the same logical byte order as on the
-  // GPU.
+  // Returns a strided view of each block in the staging buffer. Iterating over a view yields the
+  // same byte sequence as iterating over the block on the GPU.
   const std::vector<BlockMemory>& on_host() const { return on_host_; }
-  // Appends the DMA copies that transfer a block's first `bytes` between the GPU and the staging
-  // buffer.
+  // Appends the DMA copies that move the start of a block between the GPU and the staging buffer.
+  // `bytes` is the length to copy.
   void add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* copies) const;
 
  private:
@@ -38,7 +38,7 @@ class Packing {
     uint64_t host;
     uint64_t bytes;
   };
-  struct Layout {  // Blocks with the same strided runs share one Layout.
+  struct Layout {  // Blocks with the same sizes and strides share one Layout.
     std::vector<Piece> pieces;
     std::shared_ptr<const BlockMemory::Runs> runs;
   };

@@ -15,29 +15,32 @@
 namespace kvstore {
 namespace {
 
-// Pinning can block the engine's kernel launches, so a chunk is small enough to take only
-// milliseconds. While the engine is busy, each chunk is followed by a pause several times as long.
+// Pinning host memory can block the engine's kernel launches, so the pool is pinned in chunks that
+// take only milliseconds. While the engine is busy, the thread pauses after each chunk for several
+// times as long as the chunk took.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
-// Pinning yields to running transfers at most this many times in a row, so that it cannot starve.
+// The pinning thread pauses while GPU transfers are running. After this many pauses in a row it
+// continues anyway, so that it cannot starve.
 constexpr int kPausesForCallsMax = 20;
-// Pinning pauses while the GPU has less free memory than this, regardless of the budget.
+// Pinning host memory needs GPU memory for page tables, so it pauses while the GPU has less than
+// this much free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// Pinning a chunk is charged at most this much GPU memory. A chunk needs 64 KiB of page tables, and
-// the driver allocates in 2 MiB units, so a larger drop in free memory is attributed to the engine.
+// The GPU memory cost of pinning a chunk is measured as the drop in free GPU memory, capped at this
+// value. A chunk needs only 64 KiB of page tables, which the driver allocates in 2 MiB units, so
+// any larger drop must come from the inference engine.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
-// The engine counts as idle this long after a step began. Even a longer step has launched its
-// kernels by then, and only waits for the GPU.
+// The inference engine is treated as idle once this much time has passed since its last step began.
+// A step that is still running has launched all its kernels by then, so pinning cannot delay it.
 constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
 constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
-// `pools_unpinning` counts the pools that are being unpinned, and will soon return their share of
-// the pin budget.
+// This many pools are being unpinned, so the GPU memory for their page tables will soon be free.
 std::atomic<int> pools_unpinning{0};
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
@@ -46,7 +49,8 @@ std::string ms_between(Nanos from, Nanos to) {
   return std::to_string((to - from) / kMillisecond) + " ms";
 }
 
-// Returns how long to pause after a pin or unpin call that started at `began`.
+// Returns how long to pause after pinning or unpinning a chunk. `began` is the operation's start
+// time.
 std::chrono::nanoseconds pause_after(Nanos began) {
   const Nanos now = monotonic_now();
   const std::chrono::nanoseconds pause(now < engine_busy_until.load() ? kPausePerPin * (now - began)
@@ -84,8 +88,8 @@ struct PoolPin::Worker {
            driver.worked(driver.memory_info(&spare, &total), "report the GPU's free memory", error);
   }
 
-  // Returns whether the GPU has memory for pinning another chunk. A shortage may be temporary,
-  // because the engine may free memory or another pool may be unpinned.
+  // Returns whether the GPU has enough memory for the page tables of another pinned chunk. A
+  // shortage may be temporary, because the engine may free memory or another pool may be unpinned.
   bool has_room(std::string* error) {
     const uint64_t budget = device.paths().pin_budget_bytes;
     if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {
@@ -122,7 +126,8 @@ struct PoolPin::Worker {
 PoolPin::PoolPin() = default;
 
 PoolPin::~PoolPin() {
-  // A forked child has neither the thread nor the pins, and must not call the driver.
+  // A forked child inherits neither the worker thread nor the pinned memory, and must not call
+  // CUDA, so it skips the cleanup.
   if (worker_ != nullptr && worker_->owner != getpid()) {
     [[maybe_unused]] const Worker* const abandoned = worker_.release();
   } else {

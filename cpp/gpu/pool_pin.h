@@ -1,9 +1,10 @@
-// PoolPin page-locks a pool for CUDA on a background thread. It pins one chunk at a time from the
-// start of the pool, as the node backs the pool with memory. Chunks end on 2 MiB frame boundaries.
+// PoolPin page-locks a node's DRAM pool for CUDA, on a background thread. It pins one chunk at a
+// time from the start of the pool, and only memory that the node has already faulted in. Chunks end
+// on 2 MiB boundaries.
 //
 // Threads: the class is thread-safe.
-// Ownership: the object owns the pins. Stop or destroy it after the last GPU copy, and before the
-// pool is unmapped.
+// Ownership: the pool stays pinned until this object is stopped or destroyed. Do that after the
+// last GPU copy, and before the pool is unmapped.
 #pragma once
 
 #include <atomic>
@@ -18,13 +19,13 @@
 
 namespace kvstore {
 
-// Records that the engine has started a step or a transfer. Pinning and unpinning can block its
-// kernel launches, so for the next second both pause between chunks.
+// Records that the inference engine has started a step or a transfer. For the next second, pinning
+// and unpinning run more slowly, because they can block the engine's kernel launches.
 void note_engine_work();
 
-struct PinTotals {  // The totals cover all pools that this process's GPUs use.
+struct PinTotals {  // PinTotals sums the pinning statistics of all DRAM pools in this process.
   std::atomic<uint64_t> pool_bytes{0}, pinned_bytes{0};
-  // `gpu_bytes` is the measured GPU memory that pinning has used.
+  // The page tables for pinned host memory were measured to use this much GPU memory.
   std::atomic<uint64_t> gpu_bytes{0};
   std::atomic<int> num_pinning{0};  // `num_pinning` counts the pools that are still being pinned.
 };
@@ -37,8 +38,9 @@ class PoolPin {
   PoolPin(const PoolPin&) = delete;
   PoolPin& operator=(const PoolPin&) = delete;
 
-  // Starts pinning; later calls do nothing. `backed` returns how many bytes of the pool are
-  // populated so far. REQUIRES: device.prepare() has succeeded.
+  // Starts pinning; later calls do nothing. The `backed` callback returns how many bytes of the
+  // pool the node has faulted in so far.
+  // REQUIRES: device.prepare() has succeeded.
   void start(const Device& device, std::span<uint8_t> pool, std::function<uint64_t()> backed);
   void stop();  // Unpins the whole pool, and returns when that is done.
 

@@ -12,8 +12,9 @@
 namespace kvstore {
 namespace {
 
-// The test blocks are placed in the middle of the buffer. A kernel with wrong addresses then causes
-// a mismatch instead of a GPU fault, which would also destroy the engine's CUDA context.
+// The test blocks are placed in the middle of a larger buffer. If the kernel computes wrong
+// addresses, the test then sees wrong data rather than a GPU fault. A fault would destroy the CUDA
+// context, which the inference engine shares.
 constexpr uint64_t kTestBytes = uint64_t{1} << 20;
 constexpr uint64_t kTestMargin = kTestBytes / 4;
 
@@ -79,8 +80,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // The 640-byte pieces give the kernel more tiles than it has warps. The other sizes exercise
-    // accesses of 8, 4, 2 and 1 bytes.
+    // With 640-byte pieces there is enough data that a warp must copy more than one tile. The other
+    // piece sizes test loads and stores of 8, 4, 2 and 1 bytes.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }
@@ -159,10 +160,11 @@ class Tester {
   PrivateSlab host_;
   std::unique_ptr<HostPin> pin_;
   std::unique_ptr<DeviceMemory> memory_;
-  // The stream is declared after the memory, so that it finishes its copies before that is freed.
+  // The stream is declared after the buffers, so it is destroyed first. Its copies then finish
+  // before the buffers are freed.
   std::unique_ptr<DeviceStream> stream_;
   uint8_t* staging_ = nullptr;
-  uint8_t* flat_ = nullptr;  // The driver allocated this buffer, so it needs no registration.
+  uint8_t* flat_ = nullptr;  // CUDA allocated this host buffer, so it is already pinned.
 };
 
 }  // namespace
@@ -171,7 +173,8 @@ SelfTest run_self_test(const Device& device, GpuPaths* paths) {
   const Device::Current current(device);
   const auto tester = std::make_shared<Tester>(device);
   GpuPaths& tried = tester->paths = *paths;
-  if (!tester->allocate()) {  // A full GPU can still use staged copies, which need no GPU memory.
+  // Running out of GPU memory is not fatal, because copies through a host staging buffer need none.
+  if (!tester->allocate()) {
     paths->why_staged = tester->failure();
     return {"", tester};
   }

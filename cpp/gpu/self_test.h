@@ -15,8 +15,8 @@ struct SelfTest {
   std::shared_ptr<void> memory;  // This pointer keeps the test's allocations alive.
 };
 
-// Enables in `paths` each copy method that passes the test, and records why the others failed. If
-// `paths->why_staged` is already set, only plain copies are tested.
+// Tests each copy method, and records in `paths` whether it works, or why not. If the caller has
+// disabled the copy kernel by setting `paths->why_staged`, only plain copies are tested.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore
