@@ -1,5 +1,5 @@
-// This file defines the causes of cache misses, and the 64-bit fingerprints ("names") by which
-// eviction records identify blocks.
+// This file defines the causes of cache misses. It also defines the 64-bit block fingerprints
+// ("names") that are used to remember which blocks were evicted.
 // Threads: the functions are pure, so any thread may call them.
 #pragma once
 
@@ -10,8 +10,8 @@
 
 namespace kvstore {
 
-// Cause says why a block is not in the store (see docs/misses.md). The numeric values are part of
-// the wire protocol.
+// This enum says why a block is not in the cache (see docs/misses.md). The numeric values are part
+// of the wire protocol.
 enum class Cause : uint8_t {
   kNotStored,
   kEvictedDram,
@@ -30,8 +30,8 @@ inline constexpr std::array<std::string_view, 11> kCauseNames = {
     "removed",    "cleared",      "corrupt",     "node_away",   "older_node"};
 inline constexpr uint8_t kNumCauses = kCauseNames.size();
 
-// Unread says why a client could not read a block that it had found. The numeric values are part of
-// the wire protocol.
+// This enum says why a client could not read a block that it had found. The numeric values are part
+// of the wire protocol.
 enum class Unread : uint8_t {
   kUnreachable,
   kTimedOut,
@@ -58,9 +58,9 @@ inline uint64_t seed_of(std::string_view digest) {
   return seed | 1;
 }
 
-// Returns the hash that is used to sample keys: a 1-in-2^shift sample takes the keys whose hash
-// starts with `shift` zero bits. The hash is the same in every process and for every rank, and is
-// cheap enough to compute for each key of a prefix match.
+// Returns a hash for sampling keys. To sample one key in 2^n, take the keys whose hash starts with
+// n zero bits. The hash is the same in every process and for every rank, and is cheap enough to
+// compute for each key of a prefix match.
 inline uint64_t lot_of(const BlockKey& key) {
   const auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
   const uint64_t folded = words[0] ^ std::rotl(words[1], 17) ^ std::rotl(words[2], 41) ^
@@ -76,12 +76,13 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// Eviction records are kept longer for a sample of one in 2^kLongShift keys. The fingerprints of
-// those keys have kLongBit set.
+// For a sample of one in 2^kLongShift keys, an eviction is remembered longer than usual. The
+// fingerprints of the sampled keys have kLongBit set.
 inline constexpr unsigned kLongShift = 5;
 inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
 
-// Returns a block's 64-bit fingerprint, which is the same for the shards of all ranks.
+// Returns a block's 64-bit fingerprint. It ignores the rank in the key, so all ranks get the same
+// value.
 inline uint64_t block_name(BlockKey key, uint64_t seed) {
   if (rank_of(key) < world_size_of(key)) key.bytes[kChainBytes] = key.bytes[kChainBytes + 1] = 0;
   const uint64_t mixed = hash_key(key, seed) * 0xBF58476D1CE4E5B9ULL;

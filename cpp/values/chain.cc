@@ -12,14 +12,15 @@ namespace {
 
 static_assert(std::endian::native == std::endian::little, "integers are hashed in host byte order");
 
-// The tags keep different kinds of keys from colliding. With a 16-byte tag, a 16-token block
-// without extra keys hashes 112 bytes. That fits into two SHA-256 compressions (up to 119 bytes),
-// the fewest possible.
+// Each kind of key is hashed with its own tag, so that different kinds cannot collide. The tag is
+// kept to 16 bytes for speed: the hash input for a plain 16-token block is then 112 bytes, and
+// SHA-256 processes up to 119 bytes in just two compression steps.
 constexpr std::string_view kBlockTag = "kvstore.block.v1";
 constexpr std::string_view kIdTag = "kvstore.ident.v1";
 constexpr std::string_view kTextTag = "kvstore.text.v1";
 static_assert(kBlockTag.size() + kChainBytes + sizeof(uint32_t) * 17 <= 119);
-// Hashing an id must take only one SHA-256 compression, which holds up to 55 bytes.
+// For speed, the hash input for a prefix id must fit into one SHA-256 block (55 bytes plus
+// padding).
 static_assert(kIdTag.size() + kChainBytes + sizeof(uint64_t) <= 55);
 
 uint8_t* append(uint8_t* to, const void* data, size_t bytes) {

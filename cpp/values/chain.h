@@ -17,8 +17,8 @@ namespace kvstore {
 
 using ChainHash = std::array<uint8_t, kChainBytes>;
 
-// Shard says which rank's part of the model a block holds. It is stored big-endian in the last 4
-// bytes of the block's key.
+// A Shard identifies the model-parallel rank whose KV data a block holds. It is stored big-endian
+// in the last 4 bytes of the block's key.
 struct Shard {
   uint16_t rank = 0;
   uint16_t world_size = 1;
@@ -37,30 +37,31 @@ inline BlockKey with_shard(const BlockKey& key, Shard shard) {
              uint64_t{std::rotl(shard.world_size, 8)} << 48;
   return {std::bit_cast<decltype(key.bytes)>(words)};
 }
-// Up to this world size, a master indexes all shards of a block under a single key.
+// With at most this many ranks, the master keeps one index entry per block, not one per rank.
 inline constexpr uint16_t kGroupedRanksMax = 64;
 
-// A client registers a prefix of at least this many blocks with a node once. Later puts send only
-// the prefix's chain_id(), which is never zero.
+// If a prompt prefix has at least this many blocks, a client sends its keys to a node only once.
+// Later puts refer to the prefix by its chain_id(), which is never zero.
 inline constexpr size_t kLongChainBlocks = 256;
 inline uint64_t chain_id(const BlockKey& last, size_t depth) {
   return mix(hash_key(last, 0) + depth) | 1;
 }
 
-// Computes the keys of a hash chain that continues from `parent`, which is a namespace root or the
-// hash of an earlier block. Key i covers tokens [0, (i + 1) * block_tokens), and a partial last
-// block is ignored. `extra` optionally holds each block's extra keys, already length-prefixed.
+// Computes one key per full block of tokens. Each hash includes the previous one, so a key
+// identifies the whole prefix. `parent` is the hash of the preceding block, or the namespace's root
+// hash. `extra` optionally holds further hash input for each block, already length-prefixed.
 // REQUIRES: block_tokens > 0; keys.size() == tokens.size() / block_tokens; `extra` is empty or as
 // long as `keys`.
 void chain_keys(const ChainHash& parent, std::span<const uint32_t> tokens, size_t block_tokens,
                 std::span<const std::string_view> extra, Shard shard, std::span<BlockKey> keys);
 
-// Computes one key per id, without chaining, because each id already identifies a whole prefix.
+// Computes one block key per id. Each id already identifies a whole prompt prefix, so a key does
+// not depend on the previous one.
 // REQUIRES: keys.size() == ids.size().
 void id_keys(const ChainHash& root, std::span<const uint64_t> ids, Shard shard,
              std::span<BlockKey> keys);
 
-// Computes one key from the exact bytes of each name.
+// Computes one block key per string, by hashing the string's exact bytes.
 // REQUIRES: keys.size() == names.size(), and no name is longer than kTextKeyBytesMax.
 void text_keys(const ChainHash& root, std::span<const std::string_view> names, Shard shard,
                std::span<BlockKey> keys);

@@ -33,8 +33,8 @@ CopyChoice choose_copy_loop() {
   }
 #if defined(__x86_64__)
   if (__builtin_cpu_is("amd")) return kCopyChoices[0];
-  // Sapphire Rapids is the first Intel CPU with both of these features. Ice Lake is excluded
-  // because the AVX-512 loop has not been measured on it.
+  // These two features identify Intel Sapphire Rapids and later. Ice Lake also has AVX-512, but is
+  // excluded because this copy loop has not been measured on it.
   if (__builtin_cpu_supports("avx512bf16") && __builtin_cpu_supports("vpclmulqdq"))
     return {CopyLoop::kAvx512, "avx512"};
 #endif

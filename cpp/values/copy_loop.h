@@ -25,9 +25,9 @@ CopyLoop copy_loop();
 // Returns the selected loop's name, or null if KVSTORE_COPY_LOOP is invalid for this CPU.
 const char* copy_loop_name();
 
-// Returns whether Linux is slow to copy page-aligned data to `target`. Linux uses `rep movsb`,
-// which is very slow on AMD CPUs with FSRM if the target starts 1 to 31 bytes into a page, as large
-// malloc() results do.
+// Returns whether Linux would be slow to copy page-aligned data to `target`. Linux copies with `rep
+// movsb`. On AMD CPUs with the FSRM feature, that instruction is very slow if the target starts 1
+// to 31 bytes into a page, which is where large malloc() buffers start.
 bool kernel_copies_slowly_to(uintptr_t target);
 
 }  // namespace kvstore

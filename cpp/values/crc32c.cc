@@ -42,14 +42,15 @@ constexpr uint32_t power_of_x(unsigned exponent) {
   return power;
 }
 
-// Entry i is x^(8 * 2^i). Multiplying a checksum by it advances the checksum past 2^i bytes.
+// Entry i is the polynomial x^(8 * 2^i). Multiplying a CRC by it has the effect of appending 2^i
+// zero bytes to the data.
 constexpr auto kPastBytes = [] {
   std::array<uint32_t, 64> powers{power_of_x(8)};
   for (size_t i = 1; i < powers.size(); ++i) powers[i] = multiply(powers[i - 1], powers[i - 1]);
   return powers;
 }();
 
-// Shift advances a checksum past a fixed number of bytes, so that checksums can be concatenated:
+// The Shift class combines the checksums of two byte strings A and B, for a fixed length of B:
 // crc(AB) = Shift(length of B)(crc(A)) ^ crc(B).
 class Shift {
  public:
@@ -97,9 +98,9 @@ uint64_t load8(const uint8_t* from) {
   return word;
 }
 
-// Copies and checksums on CPUs without a fused loop. Each piece is checksummed in the target while
-// it is still in cache, so the result matches the stored bytes even if the source changes
-// meanwhile.
+// This fallback copies a piece and then checksums it, for CPUs that have no combined loop. It
+// checksums the copy, which is still in cache, so the result matches the stored bytes even if
+// another thread modifies the source.
 template <uint32_t (*crc32c_path_fn)(uint32_t, const void*, size_t)>
 uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t bytes) {
   constexpr size_t kPieceBytes = 8192;
@@ -132,14 +133,15 @@ Three three_in_turn(const ThreePieces& pieces, size_t bytes) {
 
 constexpr size_t kLineBytes = 64;
 
-// Each of the three parallel CRC lanes covers up to 341 cache lines (21 KiB), so an input of 2-16
-// KiB needs only one combining step. With lanes of 5-16 KiB, streaming copies of 1 MiB ran 5-20%
-// slower. Lanes of 32 KiB would suffer from 4K aliasing (see lane_lines()).
+// The input is checksummed as three parallel ranges ("lanes") of up to 341 cache lines (21 KiB)
+// each, so inputs of 2-16 KiB need only one pass. Shorter lanes (5-16 KiB) made 1 MiB copies 5-20%
+// slower, and 32 KiB lanes would suffer from 4K aliasing (see lane_lines()).
 constexpr size_t kLaneLinesMax = 341;
 static_assert(kLaneLinesMax % 64 > 8 && kLaneLinesMax % 64 < 56);
 
-// Entry i advances a checksum past i cache lines. Each exponent is lowered by 33, because a
-// carry-less multiplication followed by the CRC instruction adds a factor of x^33.
+// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. Each entry is
+// divided by x^33, because the instructions that do the multiplication (a carry-less multiply, then
+// CRC32) introduce an extra factor of x^33.
 constexpr auto kShifts = [] {
   std::array<uint32_t, 2 * kLaneLinesMax + 1> shifts{};
   const uint32_t line = power_of_x(8 * kLineBytes);
@@ -216,8 +218,8 @@ KVSTORE_CRC_TARGET uint32_t crc32c_lanes(uint32_t crc, const void* data, size_t 
   return ~static_cast<uint32_t>(sum);
 }
 
-// Checksums three separate pieces in an interleaved loop. For short pieces, it prefetches the same
-// offset in the next three pieces.
+// Checksums three buffers in one interleaved loop. If the buffers are short, it prefetches the
+// memory that follows them, which the next call is likely to read.
 KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
   const auto [a, b, c] = pieces;
   uint64_t first = UINT32_MAX, second = UINT32_MAX, third = UINT32_MAX;
@@ -244,19 +246,19 @@ KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
 
 #if defined(__x86_64__)
 
-// Copies of at least this size use non-temporal stores. Over 1 GiB on Zen 3, they beat ordinary
-// stores by 1.05x at 2 KiB, 1.25x at 4 KiB and 1.4x at 64 KiB, and by 1.6x with a cached source.
-// Ordinary stores win only if the target is cached too (1.7x at 4 KiB, 1.1x at 64 KiB), which is
-// rare because the pool is much larger than the cache.
+// Copies of at least this size use non-temporal stores. On Zen 3, those were 1.05x as fast as
+// ordinary stores for 2 KiB copies, 1.25x for 4 KiB and 1.4x for 64 KiB (1.6x with a cached
+// source). Ordinary stores win only if the target is in the CPU cache too (1.7x for 4 KiB, 1.1x for
+// 64 KiB), which is rare in a large pool.
 constexpr size_t kStreamBytesMin = 2048;
 
-// The copy loop prefetches this many bytes ahead. Distances of 256 to 1024 performed alike. Without
-// prefetching, copies at random addresses in 4 KiB pages were 10-25% slower.
+// The copy loop prefetches this many bytes ahead; anything from 256 to 1024 performed alike.
+// Without prefetching, copies at random addresses were 10-25% slower (measured without huge pages).
 constexpr size_t kPrefetchBytes = 512;
 
-// A CRC lane of up to this size is too short to prefetch within. The loop prefetches the following
-// piece instead, which is usually copied next. That made consecutive copies of 4 and 16 KiB 1.5
-// times as fast.
+// The copy loop splits its input into three ranges. If they are no longer than this, prefetching
+// within them does not help, so the loop prefetches the memory after the input, which is usually
+// copied next. That sped up consecutive copies of 4 and 16 KiB by 1.5x.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
@@ -282,19 +284,18 @@ KVSTORE_COPY_TARGET inline __m256i load32(const uint8_t* from) {
   return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
 }
 
-// Returns the length of each of the three CRC lanes, in cache lines. Lengths near a multiple of 4
-// KiB are avoided, because 4K aliasing makes loads wait for unrelated stores. With a target
-// misaligned by 16 bytes, as in every large numpy array, lanes of 32 KiB ran ten times slower.
+// Returns the length, in cache lines, of the three ranges that are checksummed in parallel. It
+// avoids lengths near a multiple of 4 KiB, where 4K aliasing makes loads wait for unrelated stores.
+// Ranges of 32 KiB ran ten times slower on large numpy arrays, which are misaligned by 16 bytes.
 inline size_t lane_lines(size_t bytes) {
   const size_t lines = std::min(bytes / (3 * kLineBytes), kLaneLinesMax);
   const size_t phase = lines % 64;
   return lines > 32 && (phase < 8 || phase > 56) ? lines - 16 : lines;
 }
 
-// Each source byte is loaded only once, so the checksum matches the stored bytes even if another
-// thread modifies the source. Extracting words from the vector register is also faster than
-// reloading them: by 1.3x for streaming copies of 1 MiB, and reloading is ten times slower still
-// under 4K aliasing.
+// The checksum is computed from the same register that is stored, so it matches the copy even if
+// another thread modifies the source. This is also faster than loading the data twice: 1.3x for
+// copies of 1 MiB, and over 10x under 4K aliasing.
 template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
@@ -323,7 +324,8 @@ KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t
   return shift_lines(sum, 2 * lines) ^ shift_lines(second, lines) ^ third;
 }
 
-// Copies and checksums less than three cache lines: a tiny input, or either end of a larger one.
+// Copies and checksums a range shorter than three cache lines. It handles tiny inputs, and the
+// leftover bytes at both ends of larger ones.
 KVSTORE_COPY_TARGET uint64_t copy_end(uint64_t sum, uint8_t* to, const uint8_t* from,
                                       size_t bytes) {
   for (; bytes >= 8; to += 8, from += 8, bytes -= 8) {
@@ -355,8 +357,8 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
     to += step, from += step, bytes -= step;
   }
   if constexpr (streaming) {
-    // The remaining whole lines are streamed too, because an ordinary store would first fetch its
-    // line.
+    // The remaining cache lines also use non-temporal stores, because an ordinary store would first
+    // read the line from memory.
     for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
       const __m256i first = load32(from);
       const __m256i second = load32(from + 32);
@@ -366,8 +368,8 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
     }
   }
   sum = copy_end(sum, to, from, bytes);
-  // Non-temporal stores need a fence, or the later store that publishes the block could overtake
-  // them.
+  // Non-temporal stores are weakly ordered. Without a fence, another thread could see the block as
+  // complete before its data is visible.
   if constexpr (streaming) _mm_sfence();
   return ~static_cast<uint32_t>(sum);
 }
@@ -389,9 +391,9 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// Multiplies each 128-bit part of a cache line by x^(512 * lines), so that it can be XORed into the
-// data `lines` lines later without changing the checksum. The exponents are lowered by 33 for the
-// same reason as in kShifts.
+// This is the CRC folding step. It multiplies each 128-bit part of a cache line by x^(512 * lines).
+// XORing the result into the data that many cache lines later leaves the checksum unchanged.
+// kShifts explains why 33 is subtracted from the exponents.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
   constexpr int64_t kEarly = power_of_x(512 * lines + 64 - 33),
@@ -408,9 +410,10 @@ KVSTORE_FOLD_TARGET inline __m512i take_line(uint8_t* to, const uint8_t* from, s
   return line;
 }
 
-// Computes the checksum by folding all cache lines into the last one. Four accumulators hide the
-// multiplication's latency, which for cached data is 2.8 times as fast as the CRC instruction.
-// REQUIRES: `bytes` is a multiple of 64 and at least 256. With `copies`, `to` is 64-byte aligned.
+// Computes the CRC by folding with carry-less multiplication, using four accumulators to hide its
+// latency. For data in cache, this is 2.8 times as fast as the CRC instruction.
+// REQUIRES: `bytes` is a multiple of 64 and at least 256. If `copies` is set, the target is 64-byte
+// aligned.
 template <bool copies>
 KVSTORE_FOLD_TARGET uint64_t fold_lines(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t bytes) {

@@ -1,14 +1,15 @@
-// DiskHistory lets masters detect an outdated copy of a disk, which has the same id as the
-// original. Each node process adds a "run" to the disk's journal. The masters store the latest
-// reported position, which is a run and a transaction number. For example:
+// DiskHistory lets masters detect an outdated copy of a disk, such as a restored snapshot. Each
+// time a node starts, it appends a random "run" id to the disk's journal. The masters remember each
+// disk's "position": its latest run id and journal transaction number. For example:
 //
-//   1. A disk with the runs [a] is copied.
-//   2. A node starts on the original, which then has [a, b]. The masters store a position in b.
-//   3. The node removes a block, and stops.
-//   4. A node starts on the copy, which then has [a, c]. The copy lacks the stored position, so the
-//      masters refuse it, and the removed block cannot reappear.
+//   1. A disk is copied. Its history lists one node process, A.
+//   2. Process B starts on the original disk, and the masters record that B has used it.
+//   3. B deletes a block, and stops.
+//   4. Process C starts on the copy. The copy's history lacks B, so the masters reject it, and the
+//      deleted block cannot reappear.
 //
-// A copy taken during run b is detected by its lower transaction number in that run.
+// A disk copy made while a node was running is detected too, because its journal ends at a lower
+// transaction number than the masters have recorded.
 #pragma once
 
 #include <algorithm>
@@ -18,28 +19,32 @@
 namespace kvstore {
 
 struct DiskPosition {
-  // This special run id marks a disk that started empty. Such a disk has no outdated blocks, so it
-  // matches any stored position. The mark is dropped before the disk accepts blocks.
+  // This special history entry means that the disk was emptied at startup. An empty disk cannot
+  // hold outdated blocks, so the masters always accept it. The entry is removed before new blocks
+  // are written.
   static constexpr uint64_t kEmptied = 0;
-  uint64_t run = 0;     // This random id identifies one node process that used the disk.
-  uint64_t number = 0;  // `number` is the number of the run's last journal transaction.
+  uint64_t run = 0;  // This random id identifies one node process that used the disk.
+  // This is the number of the last journal transaction that the node process wrote.
+  uint64_t number = 0;
   bool operator==(const DiskPosition&) const = default;
   void fields(auto& c) { c(run)(number); }
 };
 
 struct DiskHistory {
-  // Once a history has this many runs, further node processes extend the last run.
+  // A disk's history lists at most this many node processes. Later ones share the last entry.
   static constexpr uint32_t kRunsMax = 1024;
-  // Trimming keeps this many runs, so that masters restored from an older backup still accept the
-  // disk.
+  // When a disk's history is trimmed, this many recent entries are kept. Masters that were restored
+  // from a backup know only an older entry, and would otherwise reject the disk.
   static constexpr uint32_t kRunsKept = 32;
-  uint64_t disk = 0;               // `disk` is the disk's id, as returned by Tier::ids().
-  std::vector<DiskPosition> runs;  // The list is never empty, and starts with the oldest run.
-  // `membership_id` identifies the cluster membership that an earlier process on this disk belonged
-  // to (master/member_records.h).
+  uint64_t disk = 0;  // `disk` is the disk's id, as returned by Tier::ids().
+  // The list has one entry per node process that used the disk, oldest first. It is never empty.
+  std::vector<DiskPosition> runs;
+  // This id identifies the masters' member list in which the disk was last registered
+  // (master/member_records.h).
   uint64_t membership_id = 0;
 
-  // Returns whether the disk has reached `position`, and so has recorded all removals up to it.
+  // Returns whether the disk's journal has reached `position`, which means that it contains all
+  // block deletions up to that point.
   bool includes(const DiskPosition& position) const {
     return std::ranges::any_of(runs, [&](const DiskPosition& own) {
       return own.run == DiskPosition::kEmptied ||

@@ -1,7 +1,8 @@
 // Interrupt lets blocking C++ code notice Ctrl-C in the Python caller. Waiting loops poll it a few
 // times a second.
 //
-// Threads: only the thread that made the call can check for signals. Worker threads see its result.
+// Threads: only the thread that Python called into can check for signals. Worker threads read the
+// result of its latest check.
 #pragma once
 
 #include <atomic>
@@ -11,15 +12,15 @@ namespace kvstore {
 
 class Interrupt {
  public:
-  // `mine` belongs to the call that this thread is running, and is null if that is not
-  // interruptible.
+  // This points to the Interrupt of the Python call that this thread is working on. It is null if
+  // the call cannot be interrupted.
   static inline thread_local Interrupt* mine = nullptr;
 
   // Returns whether this thread's call has been interrupted.
   // REQUIRES: no lock is held, because a Python signal handler may run arbitrary code.
   static bool look() { return mine != nullptr && mine->seen(); }
-  // Runs `wait`, and lets the bindings release the GIL meanwhile. Use it for blocking inside a call
-  // that is normally short enough to keep the GIL.
+  // Runs the `wait` callback with the GIL released. Use it when an operation that is normally fast,
+  // and therefore keeps the GIL, has to block.
   static void block(const std::function<void()>& wait) {
     mine == nullptr ? wait() : mine->run_blocking(wait);
   }

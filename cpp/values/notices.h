@@ -1,5 +1,5 @@
-// Notices are messages for the user about events that fail no call. The C++ core queues them, and
-// the Python side writes them to the log.
+// Notices are log messages about events that the user should know of, but that cause no error. The
+// C++ core queues them, and the Python side writes them to the log.
 // Threads: any thread may call these functions.
 #pragma once
 

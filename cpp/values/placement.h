@@ -1,6 +1,6 @@
-// The functions in this file choose the node for a new chain of blocks. The goal is that all nodes
-// evict at about the same age, like a single LRU cache. A put therefore stays on its own host only
-// while the local node keeps blocks nearly as long as any other node.
+// The functions in this file choose which node stores a prompt's new blocks. The goal is that all
+// nodes evict blocks at about the same age, like a single LRU cache. A put prefers the node on the
+// client's host, unless that node evicts blocks much sooner than others do.
 //
 // Weighted rendezvous hashing decides among equally good nodes: each node gets a score for the key,
 // and its chance of having the highest score is proportional to its weight.
@@ -25,8 +25,8 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// Puts stay on the local node while the age at which it evicts blocks is at least this fraction of
-// the highest such age in the cluster.
+// A node's eviction age is how long an unused block survives there. A put uses the local node if
+// that node's eviction age is at least this fraction of the highest in the cluster.
 inline constexpr double kAgeShare = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
@@ -53,12 +53,12 @@ struct Candidate {
   uint64_t epoch = 0;
   uint64_t capacity_bytes = 0;
   uint64_t host = 0;
-  bool suspect = false;  // The node has stopped reporting, or is draining.
+  bool suspect = false;  // The node has stopped reporting to the master, or is being drained.
   NodeLoad load{};
   bool slow = false;  // The caller has observed that the node is slow.
 
-  // Returns the node's eviction age for ranking, where higher is better. Nodes with free space rank
-  // highest, followed by nodes that can evict over-quota blocks.
+  // Returns how long an unused block survives on this node; higher is better. A node with free
+  // space gets the highest value, followed by a node that can evict blocks of over-quota tenants.
   double age() const {
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
@@ -67,12 +67,14 @@ struct Candidate {
   }
 };
 
-// Nodes with free space receive at most this multiple of their fair share of puts, by capacity.
-// Otherwise a new, empty node would attract the whole cluster's puts and overload its NIC.
+// A node's fair share of puts is proportional to its capacity. Nodes with free space get at most
+// this multiple of their share. Otherwise a new, empty node would attract all puts and overload its
+// NIC.
 inline constexpr double kFreeShareFactor = 2;
 
-// Enforces kFreeShareFactor: for the excess fraction of keys, nodes with free space become the last
-// choice. A node is exempt if it is the only one on the caller's host.
+// Keeps nodes with free space from getting more puts than kFreeShareFactor allows, by ranking them
+// last for a pseudo-random fraction of keys. A node is exempt if it is the only one on the caller's
+// host.
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -90,8 +92,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// Steers a put away from nodes that would have to evict blocks that the adaptive policy retains.
-// Such a node gets an eviction age of 0 if another node has more spare room for the put.
+// Steers a put away from nodes that could make room only by evicting blocks that the adaptive
+// policy wants to retain. Such a node is ranked last, unless no other node has more room.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -119,7 +121,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    // Nodes on wire version 1 report no load, and would get no puts if nodes were ranked by age.
+    // Nodes that use wire protocol version 1 do not report how soon they evict blocks. Ranking by
+    // eviction age would send them no puts, so it is turned off.
     if (any_unknown && !any_local) by_age_ = false;
   }
 
@@ -144,17 +147,18 @@ class PlacementRule {
   const uint64_t host_;
   bool by_age_;
   double oldest_ = 0;
-  double local_ = -1;  // `local_` is the highest eviction age among the nodes on the caller's host.
+  // This is the longest time that an unused block survives on any node of the caller's host.
+  double local_ = -1;
 };
 
-// Returns the indices of all nodes in order of preference, for a chain whose first new block is
-// `key`. Replicas go to the first few. Healthy nodes come first, then slow ones, then suspect ones.
-// Among healthy nodes, every host appears once before any host appears twice.
+// Ranks all nodes for a put whose first new block is `key`, and returns their indices, best first.
+// Replicas go to the first few nodes. Healthy nodes come before slow ones, and unresponsive or
+// draining ones come last. Among healthy nodes, every host appears once before any appears twice.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);
-  // Nodes are sorted by health, then by whether their host is a repeat, then by group and hash
-  // score.
+  // The sort keys are, in order: the node's health, whether a better node is on the same host,
+  // PlacementRule::group(), and the rendezvous hash score.
   std::vector<std::tuple<int, bool, int, double>> ranks;
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {

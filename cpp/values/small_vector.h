@@ -1,6 +1,6 @@
-// SmallVector stores up to N trivially copyable items inline, without allocating. Most blocks have
-// one extent and few checksums, and allocating those lists took a sixth of the time for a batch of
-// 4 KiB blocks. Unlike with std::vector, a move invalidates pointers to the items.
+// SmallVector stores up to N trivially copyable elements inline, without allocating. It is used for
+// a block's short lists of memory ranges and checksums, whose allocation took a sixth of the time
+// for a batch of 4 KiB blocks. Moving a SmallVector invalidates pointers to its elements.
 #pragma once
 
 #include <algorithm>
@@ -87,8 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
-// A put spreads its blocks over all stripes (lock shards) of a node's table, so a report to the
-// master usually has only a few items per stripe.
+// A node reports block changes to the master in one list per lock stripe of its table. A put's
+// blocks spread over all stripes, so each list is usually short.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

@@ -1,6 +1,6 @@
-// Status is the result for one item of a batch. Two outcomes get separate codes only if a caller
-// would handle them differently. Python's `kvstore.Status` has the same values, which a test
-// checks.
+// Status is the result for one block of a batch operation. Two outcomes get separate codes only if
+// a caller would handle them differently. A test checks that Python's `kvstore.Status` has the same
+// values.
 #pragma once
 
 #include <cstdint>
@@ -8,7 +8,8 @@
 namespace kvstore {
 
 enum class Status : uint8_t {
-  kOk = 0,              // The operation succeeded, and the byte count is the block's length.
+  // The operation succeeded. The byte count returned with this status is the block's length.
+  kOk = 0,
   kExists = 1,          // A put found the key already stored; the first writer wins.
   kMiss = 2,            // The block is not stored here.
   kOutOfSpace = 3,      // No space was freed in time, or no block could be evicted.

@@ -13,22 +13,24 @@
 namespace kvstore {
 
 struct TierReader {
-  // A Target is memory that the tier may read a block into directly, possibly writing past the
-  // block's end within `pieces`. The tier keeps `owner` alive until the I/O completes, which may be
-  // after read() has returned.
+  // A Target is memory into which the tier may read a block directly. The read may overwrite all of
+  // `pieces`, even beyond the block's length. The tier keeps `owner` alive until the I/O completes,
+  // which may be after read() has returned.
   struct Target {
     std::vector<std::span<uint8_t>> pieces;
     std::shared_ptr<void> owner;
   };
   enum class Result : uint8_t {
-    kBuffered,  // The block's data is passed to take() as `bytes`.
+    // The block was read into a temporary buffer, which is passed to the `take` callback.
+    kBuffered,
     kInTarget,
     kMissed,  // The read timed out, or the block is no longer in the tier.
     kLost     // The read failed with an I/O error.
   };
 
   Nanos deadline = kNever;
-  // The tier calls take() once with the result of each prepared block, in any order.
+  // This callback receives each block's result, in any order. It runs once for every block that the
+  // `prepare` callback has accepted.
   std::function<void(size_t block, Result, std::span<const uint8_t> bytes)> take;
   // The tier calls prepare() for each block in order, to get its destination. Returning nullopt
   // skips that block and all later ones.

@@ -1,9 +1,9 @@
-// This file defines all timeouts and intervals between clients, nodes and masters that are not user
-// options.
+// This file defines the fixed timeouts and intervals that clients, nodes and masters use when they
+// communicate. User-configurable ones are defined elsewhere.
 //
-// A call's deadline comes from its caller. A timeout in this file may end a step earlier, but only
-// so that another server or path can be tried. Intervals for polling the local process or its
-// devices are defined next to their loops.
+// The user sets each operation's overall deadline. The timeouts in this file cut an attempt short
+// only so that another server or network path can be tried. Purely local polling intervals are
+// defined next to the loops that use them.
 // Threads: any thread may read the values, because they are constant outside tests.
 #pragma once
 
@@ -16,22 +16,23 @@ struct SessionTiming {
   // The first handshake needs several round trips, so it may take this long even if the client's
   // timeout_s is shorter.
   Nanos connect = 5'000 * kMillisecond;
-  // The maintenance thread's later handshakes and probes get at least this long. They need less
-  // time than the first handshake, because they are retried.
+  // This is the minimum timeout for background reconnects and health probes. It is shorter than for
+  // the first connection, because these attempts are retried.
   Nanos reconnect = 1'000 * kMillisecond;
   // A handshake moves on to the next master or network path after this long, if there is one.
   Nanos next_address = 1'000 * kMillisecond;
   // A client waits this long after a failed handshake. The backoff doubles with each failure.
   Nanos first_backoff = 10 * kMillisecond;
-  // After a timeout, the circuit breaker stays closed for at least this long, because the node may
-  // only be busy.
+  // After a request times out, the client keeps trying the node for at least this long before it
+  // trips the circuit breaker, because the node may only be busy.
   Nanos silence = 100 * kMillisecond;
-  // A caller waits at most this long to send a lease release. An unsent release stays pending.
+  // Sending the message that releases a read lease may block for at most this long. After that, the
+  // message is queued and sent later.
   Nanos goodbye = 100 * kMillisecond;
   // Before it unmaps a dead node's pool, a client waits up to this long for running copies to
   // finish.
   Nanos unmap_wait = 100 * kMillisecond;
-  // The maintenance thread pauses this long between rounds while it has work left.
+  // While the client's maintenance thread has unfinished work, it retries at this interval.
   Nanos maintenance_busy = 100 * kMillisecond;
   // The maintenance thread checks an idle session this often, which is how it notices a lost node.
   Nanos maintenance_idle = 1'000 * kMillisecond;
@@ -41,19 +42,20 @@ struct SessionTiming {
 
 // This struct holds the timings for a client's calls.
 struct CallTiming {
-  // A long wait at a node, such as for free space, is split into requests of this length, so that
-  // the client can cancel in between.
+  // When a client has to wait for a node, for example for free space, it sends repeated requests
+  // that each wait this long. The operation can be cancelled between them.
   Nanos room_slice = 50 * kMillisecond;
-  // A put that obtained its slots before the deadline gets this much extra time to write and
-  // commit.
+  // If a put has reserved its memory before the deadline, it gets this much extra time to finish.
   Nanos late_commit = 200 * kMillisecond;
   // `scan` is the minimum timeout for a call that scans a node's whole block table.
   Nanos scan = 10'000 * kMillisecond;
   // `copy` is the minimum timeout for a transfer whose caller has set no deadline.
   Nanos copy = 30'000 * kMillisecond;
-  // A queued save waits at most this long for the running save of its prefix.
+  // If a prompt's earlier blocks are still being saved, the save of its next blocks waits up to
+  // this long for them.
   Nanos save_order = 50 * kMillisecond;
-  // A save yields to loads for at most this long, so that it cannot starve.
+  // Loads take priority over saves, but delay a save by at most this long, so that it cannot
+  // starve.
   Nanos save_yield = 1'000 * kMillisecond;
 };
 
@@ -63,42 +65,45 @@ struct ClusterTiming {
   Nanos cluster_retry = 10 * kMillisecond;
   // If a normally fast master does not answer within this time, the client asks the nodes directly.
   Nanos master_turn = 50 * kMillisecond;
-  // A clear pauses this long before it tries the next master, because an election may be in
-  // progress.
+  // If clearing a namespace fails on one master, the client waits this long before it tries the
+  // next, because a leader election may be in progress.
   Nanos next_master = 50 * kMillisecond;
-  // A client fails over from a lagging master at most once per this interval.
+  // A client switches to another master if its current one is out of date. Two such switches are at
+  // least this far apart.
   Nanos master_stay = 500 * kMillisecond;
-  // After a change of master, a client keeps querying known nodes directly for this long if the new
-  // master does not list them.
+  // After a master failover, the new master may not know all nodes yet. For up to this long, a
+  // client queries the missing nodes directly.
   Nanos master_doubt = 60'000 * kMillisecond;
   // Cached block locations expire after this long, so that clients discover new replicas.
   Nanos location_ttl = 1'000 * kMillisecond;
-  // The registration of a long prefix expires after this long. The client then locates the prefix
-  // again, and a node drops the registration if it is idle.
+  // A client sends the keys of a long prompt prefix to a node once, and then refers to them by an
+  // id. After this long, the client looks the prefix up again, and the node forgets an unused id.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // Under an adaptive eviction plan, puts refresh the last-access time of a registered prefix this
-  // often. The interval is shorter than the time for which new blocks are protected from eviction.
+  // With adaptive eviction, puts that extend a long prompt refresh the last-access times of its
+  // earlier blocks this often. The interval is shorter than the time for which new blocks are
+  // protected from eviction.
   Nanos chain_stamp = 2'000 * kMillisecond;
-  // Once a client's node load figures are this old, its next lookup also requests fresh ones. Large
-  // clusters use a longer interval.
+  // A client caches how full each node is. Once that data is this old, the next lookup at the
+  // master also refreshes it. Large clusters use a longer interval.
   Nanos load_ttl_min = 50 * kMillisecond;
-  // Once a client's node load figures are this old, a put refreshes them with a separate request.
+  // A client caches how full each node is. Once that data is this old, a put sends the master an
+  // extra request to refresh it.
   Nanos load_ttl_max = 1'000 * kMillisecond;
   // After the master reports that no node has room, the client waits this long before asking again.
   Nanos no_room_pause = 5 * kMillisecond;
-  // A call faster than this never marks a node as slow, because a busy host alone can cause such a
-  // delay.
+  // A node is never marked as slow for a request that takes less than this, because CPU contention
+  // alone can cause such a delay.
   Nanos slow_call = 10 * kMillisecond;
   // A slow node is avoided this long before it is tried again.
   Nanos avoid_min = 1'000 * kMillisecond;
-  // The time for which a slow node is avoided doubles on each retry, up to this limit.
+  // Each time a node is found to be still slow, it is avoided for twice as long, up to this limit.
   Nanos avoid_max = 16'000 * kMillisecond;
 };
 
 // This struct holds the timings for RDMA, and for failover between network paths.
 struct NetworkTiming {
-  // A TCP path must go without ACKs for at least this long before it fails over, because Linux
-  // delays ACKs by 40 ms.
+  // A TCP connection counts as stalled only after at least this long without ACKs, because Linux
+  // can delay an ACK by 40 ms.
   Nanos stall_min = 50 * kMillisecond;
   // A stalled TCP path fails over after at most this long, even if the deadline is far away.
   Nanos stall_max = 200 * kMillisecond;
@@ -109,10 +114,11 @@ struct NetworkTiming {
   Nanos path_rest = 250 * kMillisecond;
   // A network path's backoff is reset once the path has worked for this long.
   Nanos path_healed = 30'000 * kMillisecond;
-  // Paths that share a NIC look for a separate NIC this often, in case a link has come back up.
+  // If several network paths share one NIC, the client checks this often whether another NIC has
+  // become available.
   Nanos nic_choice = 10'000 * kMillisecond;
-  // A path's measured throughput expires after this long, so that a slow path gets traffic and is
-  // measured again.
+  // A network path's measured throughput is forgotten after this long. Otherwise a path that was
+  // once slow would get no traffic, and would never be measured again.
   Nanos path_rate_ttl = 10'000 * kMillisecond;
   // A node logs the failures of a network path at most once per this interval.
   Nanos path_log = 5'000 * kMillisecond;
@@ -120,9 +126,10 @@ struct NetworkTiming {
   Nanos rdma_try_min = 50 * kMillisecond;
   // An RDMA transfer fails over after at most this long, even if the deadline is far away.
   Nanos rdma_try_max = 5'000 * kMillisecond;
-  // A client's RDMA probe may take this long, which includes setting up the endpoints.
+  // A client's test of whether RDMA works may take this long, including endpoint setup.
   Nanos rdma_probe = 10'000 * kMillisecond;
-  // The node's side of an RDMA probe may take this long. The value must exceed rdma_probe.
+  // A node spends up to this long on a client's RDMA connection test. The value must exceed the
+  // client's timeout, rdma_probe.
   Nanos rdma_node_probe = 30'000 * kMillisecond;
   // A node abandons an RDMA read from a client after this long, because the client may be dead.
   Nanos rdma_node_read = 5'000 * kMillisecond;
@@ -138,29 +145,29 @@ struct NetworkTiming {
 struct ServerTiming {
   // A peer is disconnected if it has not authenticated within this time.
   Nanos hello = 5'000 * kMillisecond;
-  // A peer that stalls for this long in the middle of a message is disconnected, because it may be
-  // holding pool slots.
+  // A peer that stalls for this long in the middle of a message is disconnected, because its
+  // request may be tying up pool memory.
   Nanos stalled_peer = 30'000 * kMillisecond;
   // A server checks its connections' deadlines this often.
   Nanos deadline_check = 250 * kMillisecond;
   // A server that runs out of file descriptors pauses this long, instead of spinning on accept().
   Nanos accept_pause = 100 * kMillisecond;
-  // A tenant's handshake waits up to this long for a newly started server to learn which tokens are
-  // revoked.
+  // A newly started server does not yet know which access tokens are revoked. A tenant's handshake
+  // waits up to this long for that list to arrive.
   Nanos revocations_wait = 2'000 * kMillisecond;
   // A running request may continue for this long after its access token expires.
   Nanos token_grace = 1'000 * kMillisecond;
-  // A put waits this long for the master to acknowledge its blocks, and then returns with
-  // visible=False, so that a dead master cannot stall it.
+  // A put waits up to this long for the master to index the new blocks. After that it returns with
+  // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // For a distant master, put_report is extended by two round trips, up to this limit. The sum of
-  // both values must be below late_commit.
+  // The put_report timeout is extended by two round trips to the master, but by no more than this.
+  // put_report + put_report_far must be below late_commit.
   Nanos put_report_far = 145 * kMillisecond;
-  // A pin waits this long for the tenant's current cluster-wide quota usage, and then uses the last
-  // known figures.
+  // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
+  // there is no answer within this time, the node uses the last known value.
   Nanos pin_report = 100 * kMillisecond;
-  // A pin or prefetch may wait at least this long for the SSD. Before wire version 4, these
-  // requests carry no deadline.
+  // This is the minimum timeout for the SSD reads of a pin or prefetch request. Clients older than
+  // wire protocol version 4 send no timeout of their own.
   Nanos ssd_promote = 750 * kMillisecond;
 };
 
@@ -174,30 +181,34 @@ struct MemberTiming {
   Nanos join = 2'000 * kMillisecond;
   // A node retries a lost master this often. The value must be below MasterTiming::settling.
   Nanos join_again = 1'000 * kMillisecond;
-  // A node batches changes for this long before it reports them, unless a put is waiting.
+  // A node batches block changes for this long before it reports them to the master. It reports at
+  // once if a put is waiting for the master's acknowledgement.
   Nanos report_pause = 10 * kMillisecond;
-  // An idle node still reports this often, because the master's orders arrive in the replies.
+  // An idle node still reports to the master this often, because the master can send commands only
+  // in its replies.
   Nanos orders_poll = 100 * kMillisecond;
-  // A node recounts its blocks this often. This is also its idle report interval for a master on
-  // wire version 1.
+  // A node recounts its blocks this often. If the master uses wire protocol version 1, an idle node
+  // also reports at this interval.
   Nanos heartbeat = 500 * kMillisecond;
-  // A node disconnects if a master does not answer a report within this time, because the host name
-  // may now belong to another master.
+  // A node disconnects if a master does not answer its report within this time. The master may have
+  // been replaced, so that its host name now resolves to another address.
   Nanos report = 3'000 * kMillisecond;
   // A stopping node waits only this long for the reply to its final report.
   Nanos leave = 200 * kMillisecond;
-  // A node serves upserted objects for only this long after its last acknowledged report, because
-  // it could miss upserts while cut off. The value must be below MasterTiming::settling and
-  // --suspect-s.
+  // A node that has had no reply from a master for this long stops serving objects written by
+  // upsert, because they may have been overwritten elsewhere. The value must be below
+  // MasterTiming::settling and --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
-  // The local process that holds the pool during a warm restart must answer within this time.
+  // During a warm restart, a helper process keeps the DRAM pool alive. It must answer the node
+  // within this time.
   Nanos pool_holder = 5'000 * kMillisecond;
-  // Match counts that a node relays between masters are dropped as stale after this long.
+  // Nodes relay prefix-match statistics from one master to another. Statistics that could not be
+  // forwarded within this time are dropped.
   Nanos relay_ttl = 1'000 * kMillisecond;
-  // A prefix match seen by a standby master may reach the leader this long after the request's
-  // puts.
+  // Standby masters forward the prefix matches that they serve to the leader. The leader may
+  // therefore learn of a request up to this long after the request's blocks were stored.
   Nanos relay_delay = 2'000 * kMillisecond;
-  // A node falls back to LRU if it receives no new eviction plan for this long.
+  // A node falls back to LRU if the master sends no new adaptive eviction plan for this long.
   Nanos plan_ttl = 2'000 * kMillisecond;
   // A recurring warning is logged at most once per this interval.
   Nanos warn_again = 60'000 * kMillisecond;
@@ -210,26 +221,31 @@ struct CopyTiming {
   Nanos pull = 2'000 * kMillisecond;
   // A copy or report that stalls for this long fails over to another network path, if there is one.
   Nanos pull_stall = 500 * kMillisecond;
-  // The destination of a copy waits up to this long for demotion to the SSD to free DRAM.
+  // A node that receives a replica waits up to this long for DRAM to be freed by eviction to the
+  // SSD.
   Nanos pull_room = 500 * kMillisecond;
-  // The source of a copy waits up to this long for reads from its SSD. The value must be below
-  // `pull`.
+  // A node that sends a replica waits up to this long to read it from the SSD. The value must be
+  // below the receiver's timeout, `pull`.
   Nanos pull_ssd = 1'000 * kMillisecond;
-  // To limit its rate, the source of a copy may ask the destination to pause for up to this long.
+  // To limit its bandwidth, a node that sends replicas may ask the receiver to pause for up to this
+  // long.
   Nanos pull_pause_max = 10'000 * kMillisecond;
-  // A node closes its connections to source nodes after this long without a copy.
+  // A node closes the connections over which it fetches replicas once they have been idle this
+  // long.
   Nanos pull_idle = 2'000 * kMillisecond;
-  // A copied block is rejected if it was requested longer ago than this. That allows the tombstones
-  // of removed blocks to expire.
+  // A replica that arrives more than this long after it was requested is rejected. Tombstones,
+  // which stop late replicas from reviving deleted blocks, therefore need not be kept forever.
   Nanos copy_ttl = 30'000 * kMillisecond;
-  // A node waits this long before it reports a put as an access, so that the client has time to
-  // write the other replicas.
+  // A node reports block accesses to the master, which forwards them to the block's other replicas.
+  // After a put, the node delays that report this long, so that the client can write those replicas
+  // first.
   Nanos replica_wait = 1'000 * kMillisecond;
   // Accesses to a block are propagated to its other replicas at least this often.
   Nanos use_period_max = 60'000 * kMillisecond;
   // A node detects hot blocks by counting reads over a window of this length.
   Nanos hot_window = 2'000 * kMillisecond;
-  // A draining node reports that it has no master after this long without a reply.
+  // If no master replies for this long while a node is being drained, the drain's status changes to
+  // kNoMaster.
   Nanos drain_silence = 1'000 * kMillisecond;
   // A draining node waits this long for a new leader. The value must exceed EtcdTiming::lease.
   Nanos drain_election = 10'000 * kMillisecond;
@@ -239,52 +255,55 @@ struct CopyTiming {
 struct MasterTiming {
   // A new master gives nodes this long to join before it treats its index as complete.
   Nanos settling = 3'000 * kMillisecond;
-  // A node that is silent for this long counts as absent, so that removals can proceed without it
-  // within 30 s.
+  // A node that has not reported for this long is marked as absent, and block deletions stop
+  // waiting for it. The value lets a deletion finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // A silent node is fenced off from readers this long before it counts as absent. The value must
-  // exceed location_ttl + master_tick.
+  // Block deletions eventually stop waiting for an unresponsive node. This long before that, the
+  // master stops directing readers to the node, so that nobody reads a deleted block. The value
+  // must exceed location_ttl + master_tick.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
   Nanos idle_namespace = 5'000 * kMillisecond;
-  // A master checks for silent nodes this often.
+  // A master checks this often for nodes that have stopped reporting.
   Nanos master_tick = 250 * kMillisecond;
-  // A gap between ticks longer than this means that the master itself was paused, so the gap does
-  // not count as silence of its nodes.
+  // If the master's periodic checks are more than this far apart, the master itself was paused.
+  // That time is not counted towards the nodes' timeouts.
   Nanos tick_gap = 1'000 * kMillisecond;
-  // A master that was paused for this long distrusts its index for the `settling` period, as it
-  // does after a start.
+  // If the master process was paused for this long, its index may be outdated. It then gives the
+  // nodes time to report again, as it does after startup.
   Nanos master_asleep = 2'000 * kMillisecond;
   // A node counts as slow for this long after a client has reported it as slow.
   Nanos slow_node_ttl = 30'000 * kMillisecond;
-  // A client reports an unreachable node to its master at most this often.
+  // A client that cannot reach a node reports this to the master at most once per this interval.
   Nanos complaint_pause = 1'000 * kMillisecond;
-  // A node counts as unreachable once clients have complained about it for this long. The value
-  // must exceed the time that a client needs to reconnect.
+  // The master marks a node as unreachable once clients have reported failures to reach it for this
+  // long. The value must exceed the time that a client needs to reconnect.
   Nanos unreachable_after = 3'000 * kMillisecond;
-  // A client's complaint about a node expires if it is not repeated within this time.
+  // A client's report that a node is unreachable expires unless it is repeated within this time.
   Nanos complaint_ttl = 20'000 * kMillisecond;
-  // The recent hit statistics that the tools show cover a period of this length.
+  // The "recent" cache hit statistics cover a window of this length.
   Nanos recent_period = 300'000 * kMillisecond;
   // A restarting node can postpone the re-replication of its blocks by at most this long.
   Nanos restart_max = 600'000 * kMillisecond;
-  // A repair that leaves blocks under-replicated is retried after this backoff.
+  // If blocks still lack replicas after a round of re-replication, the master retries after this
+  // backoff.
   Nanos rescan_min = 1'000 * kMillisecond;
-  // The backoff between repair attempts doubles up to this limit.
+  // The backoff between re-replication attempts doubles up to this limit.
   Nanos rescan_max = 60'000 * kMillisecond;
-  // The eviction plan stops counting a node's capacity once the node has been silent for this long.
+  // Adaptive eviction ignores the capacity of a node that has not reported for this long.
   Nanos plan_silence = 1'000 * kMillisecond;
-  // Masters exchange their match counts this often.
+  // Masters exchange their prefix-match statistics this often.
   Nanos share_counts = 500 * kMillisecond;
-  // The match counts from another master expire once it has been silent for this long.
+  // Another master's prefix-match statistics are dropped if it sends no update for this long.
   Nanos shared_counts_ttl = 10'000 * kMillisecond;
-  // An admin call waits up to this long for each node to answer or become suspect.
+  // An admin command waits up to this long until every node has answered or is marked unresponsive.
   Nanos admin_nodes = 5'000 * kMillisecond;
-  // An admin clear that has no deadline waits up to this long for the nodes.
+  // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
+  // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A stopped node's last report may arrive this late, so only a later report proves that it is
-  // alive.
+  // A report can reach the master up to this long after its node has stopped. Only a report that
+  // arrives later than that proves that the node is still running.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -301,8 +320,8 @@ struct EtcdTiming {
   Nanos leads = 4'000 * kMillisecond;
   // A master treats the state that it has read from etcd as current for this long.
   Nanos holds = 2'000 * kMillisecond;
-  // A master counts as lagging once it has known fewer nodes than another master for this long.
-  // Brief differences are normal, because a node joins each master separately.
+  // A master is considered out of date if it lists fewer nodes than another master, and that lasts
+  // this long. Brief differences are normal, because a node joins each master separately.
   Nanos behind = 2'500 * kMillisecond;
 };
 
@@ -320,34 +339,38 @@ struct Timing {
 
 inline constexpr Timing kDefaultTiming;
 
-// A stalled control connection fails over before the maintenance thread's probe gives up.
+// A stalled control connection must switch network paths before the client's health check times
+// out.
 static_assert(kDefaultTiming.network.control_stall < kDefaultTiming.session.maintenance_idle);
-// A node stops waiting for the master to acknowledge a put before the client gives up on the
-// commit.
+// During a put, the node's wait for the master must end before the client's wait for the node.
 static_assert(kDefaultTiming.server.put_report + kDefaultTiming.server.put_report_far <
               kDefaultTiming.call.late_commit);
-// Every node that is up joins a new master before that master trusts its index.
+// Every running node must have time to join a new master before that master treats its index as
+// complete.
 static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling);
-// A node that is cut off stops serving upserted objects before a new master goes on without it.
+// A partitioned node must stop serving upserted objects before a new master lets clients overwrite
+// them.
 static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
-// Clients have stopped reading from a silent node before removals go on without it.
+// Clients must stop reading from an unresponsive node before block deletions stop waiting for it.
 static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master_tick <
                   kDefaultTiming.master.fence &&
               kDefaultTiming.master.fence < kDefaultTiming.master.absence);
-// A source gives up on its SSD before the node that pulls gives up on the source.
+// In a copy between nodes, the sender's SSD read must time out before the receiver's request does.
 static_assert(kDefaultTiming.copies.pull_ssd < kDefaultTiming.copies.pull);
-// A drain outlasts the election of a new leader.
+// A node that is being drained must wait long enough for the masters to elect a new leader.
 static_assert(kDefaultTiming.etcd.lease < kDefaultTiming.copies.drain_election);
-// A client that only reconnects neither loses its namespace nor marks its node as unreachable.
+// A client must be able to reconnect before the master drops its namespace as idle, or marks the
+// node as unreachable.
 static_assert(kDefaultTiming.session.reconnect < kDefaultTiming.master.idle_namespace &&
               kDefaultTiming.session.reconnect < kDefaultTiming.master.unreachable_after);
-// A repeated complaint arrives before the last one expires.
+// A client must be able to report an unreachable node again before its previous report expires.
 static_assert(kDefaultTiming.master.complaint_pause < kDefaultTiming.master.complaint_ttl);
-// A node keeps its side of an RDMA probe until the client has given up.
+// In an RDMA connection test, the client must time out before the node does.
 static_assert(kDefaultTiming.network.rdma_probe < kDefaultTiming.network.rdma_node_probe);
 // A leader steps down before etcd can elect another one.
 static_assert(kDefaultTiming.etcd.leads < kDefaultTiming.etcd.lease);
-// A leader can try a second member of etcd before it has to step down.
+// If one etcd server does not answer, the leading master must have time to renew its lease on
+// another.
 static_assert(kDefaultTiming.etcd.sync + 2 * kDefaultTiming.etcd.request <
               kDefaultTiming.etcd.leads);
 

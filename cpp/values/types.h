@@ -15,20 +15,24 @@ namespace kvstore {
 
 // ---- limits -------------------------------------------------------------------------------------
 
-// A frame is the unit in which a pool assigns memory to size classes.
+// The DRAM pool assigns memory to its size classes in 2 MiB units, which are called frames.
 inline constexpr size_t kFrameBytes = size_t{2} << 20;
-inline constexpr size_t kSlotAlign = 64;  // Every slot starts on a cache line.
+// Every block in the DRAM pool is aligned to a cache line.
+inline constexpr size_t kSlotAlign = 64;
 inline constexpr size_t kKeyBytes = 32;
-inline constexpr size_t kChainBytes = 28;  // A BlockKey starts with this many bytes of chain hash.
+// A BlockKey starts with a hash of this many bytes, which covers the block and its whole prefix.
+inline constexpr size_t kChainBytes = 28;
 // `kTextKeyBytesMax` limits a key that is given as str or bytes.
 inline constexpr size_t kTextKeyBytesMax = 512;
 // A block without a known KV layout gets one checksum per this many bytes.
 inline constexpr size_t kOpaquePartBytes = size_t{1} << 20;
-// One call takes at most this many blocks, so that a block's index in its chain fits into 16 bits.
+// One call takes at most this many blocks, so that a block's position in its prompt fits into 16
+// bits.
 inline constexpr size_t kBatchBlocksMax = 65536;
 // A node's block table is split into this many stripes, each with its own lock.
 inline constexpr size_t kStripes = 64;
-inline constexpr size_t kStripeEntriesMax = size_t{1} << 24;  // An entry id has 24 bits.
+// Within one lock stripe of a node's block table, entries are numbered with 24 bits.
+inline constexpr size_t kStripeEntriesMax = size_t{1} << 24;
 inline constexpr uint64_t kBlockBytesMax = uint64_t{1} << 40;
 
 static_assert((kStripes & (kStripes - 1)) == 0);
@@ -76,9 +80,9 @@ struct HashKey {
   size_t operator()(const BlockKey& key) const { return hash_key(key, 0); }
 };
 
-// Batch lookups prefetch table entries this many keys ahead, and hash index lines twice as far. A
-// larger distance does not help, because a CPU has only about twenty loads in flight, and it wastes
-// more prefetches when a chain misses.
+// A batch lookup prefetches block entries this many keys ahead, and hash buckets twice as far
+// ahead. Going further does not help: a CPU has only about twenty loads in flight, and prefetches
+// beyond the first missing key are wasted.
 inline constexpr size_t kPrefetchAhead = 10;
 
 // TierKind says in which tier a node stores a block. The values are part of the wire protocol.
@@ -90,13 +94,15 @@ struct BlockEvent {
   TierKind tier = TierKind::kMemory;
 };
 
-// An Extent is a contiguous piece of a slot. Its offset is relative to the start of the segment.
+// An Extent is a contiguous range of a block's memory. Its offset is relative to the start of the
+// node's shared memory.
 struct Extent {
   uint64_t offset;
   uint64_t bytes;
 };
 using Extents = SmallVector<Extent, 1>;
-using Checksums = SmallVector<uint32_t, 2>;  // A block has one CRC32C for each of its parts.
+// A block is checksummed in parts, such as one per layer, and each part has its own CRC32C.
+using Checksums = SmallVector<uint32_t, 2>;
 
 // An Id is 128 random bits that identify, for example, a put attempt, a read ticket or a session.
 struct Id {
@@ -113,14 +119,15 @@ inline constexpr Nanos kMillisecond = 1'000'000;
 
 // A Stamp is a block's last-access time, which orders blocks for eviction (policy/policy.h).
 using Stamp = uint64_t;
-// The low bits of a Stamp encode the block's depth in its chain, and the high bits hold the time.
+// The high bits of a Stamp hold the access time. This many low bits encode the block's position in
+// its prompt.
 inline constexpr unsigned kDepthBits = 16;
 
 // BlockRecord is the metadata that a lower tier, such as the SSD, stores with each block.
 struct BlockRecord {
   BlockKey key;
-  // `space` points to the namespace's digest. Each namespace has one such string, so the pointers
-  // can be compared.
+  // `space` points to the digest of the block's namespace. Digests are interned, so comparing the
+  // pointers is enough.
   const std::string* space = nullptr;
   uint32_t version = 0;  // `version` is the namespace version that the block belongs to.
   uint64_t length = 0;
@@ -129,7 +136,8 @@ struct BlockRecord {
   std::string text;  // `text` is the original text of a string key, and is empty for other keys.
   Stamp used = 0;
   uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
-  bool kept = false;     // The block had a persistent pin when its node stopped.
+  // The block was pinned against eviction when its node stopped, and the pin survives the restart.
+  bool kept = false;
 };
 
 // RecordUse holds the values that a block's record had before touch() updated it.
@@ -141,30 +149,34 @@ struct RecordUse {
 
 // EvictionClass is the adaptive policy's eviction hint for a block (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// PlanTerms holds the expiry time of an adaptive eviction plan, and the age limits beyond which
-// blocks are evicted first.
+// PlanTerms holds the limits of an adaptive eviction plan: when the plan expires, and how old a
+// block must be to be evicted ahead of all others.
 struct PlanTerms {
   Nanos until = 0;
   Stamp horizon = 0;  // Plain LRU would already have evicted blocks last accessed before this time.
-  // The plan no longer tracks blocks last accessed before this time, even if they are marked
-  // kRetain.
+  // Blocks last accessed before this time are too old for the adaptive policy to track, so they are
+  // evicted first even if they are marked kRetain.
   Stamp retained_since = 0;
 };
 
-// NodeLoad describes how soon a node would evict new blocks, which guides placement (placement.h).
+// NodeLoad describes how soon a node would evict new blocks. It is used to choose the node for a
+// put (placement.h).
 struct NodeLoad {
-  bool known = false;       // Nodes on wire version 1 do not report their load.
-  Nanos eviction_age = 0;   // The node's next eviction victim was last accessed this long ago.
-  uint64_t free_bytes = 0;  // A node with free space is treated as having an infinite eviction age.
+  // This is false for nodes on wire protocol version 1, which do not report their load.
+  bool known = false;
+  Nanos eviction_age = 0;  // The node's next eviction victim was last accessed this long ago.
+  // If this is nonzero, the node need not evict anything, so `eviction_age` is treated as infinite.
+  uint64_t free_bytes = 0;
   bool draining = false;
-  // `ssd_age` is the eviction age of a full SSD tier. Replicas copied from other nodes last this
-  // long even if the tier does not admit every block.
+  // Once the SSD tier is full, an unused block survives on it for this long. That also holds for
+  // replicas copied from other nodes, whatever the tier's admission policy.
   Nanos ssd_age = 0;
-  // Tenants exceed their quotas by this many bytes, which are evicted first regardless of age.
+  // Tenants are over their quotas by this many bytes in total. The excess is evicted first,
+  // regardless of age.
   uint64_t excess_bytes = 0;
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
-  // `spare_bytes` is how much the node can store before it must evict a block that the adaptive
-  // policy retains. Nodes report it from wire version 3 on.
+  // `spare_bytes` is how much more the node can store without evicting a block that the adaptive
+  // policy wants to retain. Nodes report it since wire protocol version 3.
   static constexpr uint64_t kUnbounded = UINT64_MAX;
   uint64_t spare_bytes = kUnbounded;
 };
