@@ -44,8 +44,8 @@ struct SegmentTail {
   // that they read from the pool afterwards.
   //
   // A reference to the pool's memory is held by each leased prefix hit, each zero-copy view, each
-  // client too old to know this counter, and a clean stop or warm restart. A pool on reserved huge pages
-  // always holds one, because touching a freed huge page can raise SIGBUS.
+  // client too old to know this counter, and a clean stop or warm restart. A pool on reserved huge
+  // pages always holds one, because touching a freed huge page can raise SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
