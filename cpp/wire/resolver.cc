@@ -61,8 +61,8 @@ struct Lookups {
     std::vector<std::string> ips;
   };
   const pid_t pid = getpid();
-  // A forked child lacks its parent's lookup threads, so it starts a new Lookups and only keeps
-  // this pointer to the old one.
+  // A forked child lacks its parent's DNS lookup threads, so it creates its own Lookups object.
+  // This field points to the inherited object, which is no longer used.
   Lookups* from_parent = nullptr;
   std::mutex mutex;
   std::map<std::string, Name> names;  // Guarded by mutex.
@@ -177,7 +177,8 @@ std::vector<LocalAddress> local_addresses() {
   const std::unique_ptr<ifaddrs, void (*)(ifaddrs*)> owner(all, freeifaddrs);
   std::vector<LocalAddress> found;
   for (const ifaddrs* each = all; each != nullptr; each = each->ifa_next) {
-    const std::string label = each->ifa_name;  // An alias has a label such as "eth0:1".
+    // An interface alias is named like "eth0:1", where the part before the colon is the NIC.
+    const std::string label = each->ifa_name;
     LocalAddress local{label.substr(0, label.find(':')), ip_text(each->ifa_addr)};
     if (local.ip.empty()) continue;
     local.index = if_nametoindex(local.nic.c_str());

@@ -10,8 +10,8 @@
 namespace kvstore {
 
 // Returns the host's IP addresses, or an empty list with `*error` set. getaddrinfo() has no
-// timeout, so each name is resolved on its own thread. If that is slow, the previous result is
-// returned.
+// timeout, so each name is resolved on its own thread. If the name server is slow, the host's last
+// known addresses are returned.
 std::vector<std::string> resolve_host(const std::string& host, const Deadline& wait,
                                       std::string* error);
 
@@ -44,8 +44,8 @@ std::string peer_ip(int socket);
 // Returns the name of the local NIC that has this address, or "" if there is none.
 std::string nic_with(const std::string& ip);
 std::string peer_name(int socket);  // Returns the peer's IP address and port, for logging.
-// Returns a local IPv4 or IPv6 address that other hosts can reach, or "" if there is none. The NIC
-// that has the address `beside` is preferred.
+// Returns a local IPv4 or IPv6 address that other hosts can reach, or "" if there is none. The
+// `beside` argument is another local IP address, and an address on the same NIC is preferred.
 std::string own_ip(bool ipv6, const std::string& beside);
 
 }  // namespace kvstore

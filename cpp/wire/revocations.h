@@ -17,8 +17,8 @@ namespace kvstore {
 
 class Revocations {
  public:
-  // Returns false until the server has got the revocations from its master or its stored state.
-  // Until then it cannot recognise a revoked token, so it accepts no tenant tokens.
+  // Returns whether the server has loaded the list of revoked tokens, from a master or from
+  // persistent state. Until it has, the server rejects all tenant tokens.
   bool known() const { return known_.load(); }
   void set_known(bool known) { known_.store(known); }
 
@@ -29,7 +29,8 @@ class Revocations {
       const auto at = generations_.find(tenant);
       const bool is_new = at == generations_.end();
       if (generation <= (is_new ? 0 : at->second)) continue;
-      // Tenants beyond kTenantsMax can be ignored, because no master stores more.
+      // Ignoring new tenants at the limit is safe, because masters also store at most kTenantsMax
+      // tenants.
       if (is_new && generations_.size() == wire::kTenantsMax) continue;
       generations_[tenant] = generation;
       changes_.fetch_add(1);
@@ -42,7 +43,8 @@ class Revocations {
   }
   // Returns a change counter, which starts at 1 and rises whenever a generation does.
   uint64_t changes() const { return changes_.load(); }
-  // Returns all revocations and updates `*seen`, or returns none if changes() still equals `*seen`.
+  // `*seen` is the caller's last value of changes(). If it is out of date, updates it and returns
+  // all token revocations. Otherwise returns an empty list.
   std::vector<wire::Revocation> all_if_changed(uint64_t* seen) const {
     if (*seen == changes()) return {};
     const std::lock_guard lock(mutex_);

@@ -26,7 +26,8 @@ T front_of(std::span<const uint8_t> bytes) {
   return value;
 }
 
-// Returns the effective value of an IPv4 sysctl: the larger of the NIC's value and that of "all".
+// Returns the effective value of an IPv4 sysctl for a NIC. The kernel uses the larger of
+// conf/<nic>/<name> and conf/all/<name>.
 int ipv4_setting(const std::string& nic, const char* name) {
   int own = 0, of_all = 0;
   std::ifstream("/proc/sys/net/ipv4/conf/" + nic + "/" + name) >> own;

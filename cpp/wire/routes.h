@@ -11,7 +11,8 @@ class Routes {
   struct Route {
     unsigned nic = 0;  // Packets leave through the NIC with this interface index.
     bool has_gateway = false;
-    // The kernel prefers this source address. It is empty if the caller specified one.
+    // This is the source address that the kernel would choose. It is empty if the query already
+    // named a source address.
     std::string source{};
   };
   Routes();

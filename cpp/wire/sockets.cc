@@ -148,7 +148,8 @@ Descriptor& Descriptor::operator=(Descriptor&& other) noexcept {
 void Descriptor::reset() {
   if (fd_ < 0) return;
   const std::lock_guard lock(open_mutex);
-  // If fd_ is not in the set, the fork handler has closed it, and the number may have been reused.
+  // In a forked child, the fork handler has already closed fd_ and removed it from open_sockets().
+  // Closing it again could hit an unrelated file that reuses the number.
   if (open_sockets().erase(fd_) > 0) close(fd_);
   fd_ = -1;
 }
@@ -249,7 +250,8 @@ Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, con
   Descriptor socket = open_socket(family, error);
   if (!socket || !bind_via(socket.fd(), via, error)) return {};
   if (family != AF_UNIX) tune_tcp(socket.fd());
-  // A unix socket with a full backlog fails with EAGAIN, so a later attempt may succeed.
+  // If a unix socket's listen backlog is full, connect() fails with EAGAIN. That does not count as
+  // a refusal, because a retry may succeed.
   int failed = connect(socket.fd(), address, bytes) == 0 ? 0 : errno;
   if (failed == EINPROGRESS) failed = finish_connect(socket.fd(), wait);
   if (failed != 0) {

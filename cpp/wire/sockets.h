@@ -1,7 +1,8 @@
 // This header wraps TCP and unix sockets: addresses, connecting, listening, and I/O with deadlines.
 //
 // The functions are thread-safe, but a Descriptor must be used by one thread at a time. A forked
-// child closes all Descriptors at once, so that a peer sees EOF when the parent process dies.
+// child immediately closes the Descriptors that it inherits. Otherwise it would keep the parent's
+// connections open after the parent dies.
 #pragma once
 
 #include <sys/types.h>
@@ -124,7 +125,8 @@ bool idle_and_alive(int fd);
 // its process is slow or frozen, so this distinguishes a failed path from a busy peer.
 struct Delivery {
   bool drained = true;  // The peer has acknowledged every byte written.
-  // A TCP acknowledgement is outstanding. Bytes held back by a full receive window do not count.
+  // The socket is waiting for a TCP acknowledgement. Waiting for room in the peer's receive window
+  // does not set this flag.
   bool awaited = false;
   Nanos quiet = 0;  // No packet has arrived for this long.
   Nanos round_trip = 0;

@@ -20,12 +20,13 @@ constexpr std::pair kRdmaRelease(1U, 16U);
 constexpr int kPauseMs = 50;
 constexpr uint64_t kPageBytesMax = 65536;  // Pages can be this large on aarch64.
 
-// Opened holds the process-wide UCX state. Failures are not cached, so the next call retries.
+// This struct holds the process-wide UCX state. If loading UCX or opening a NIC fails, the next
+// call tries again.
 struct Opened {
   std::atomic_flag has_warned;  // The warning about multiple UCX copies is logged only once.
   std::mutex mutex;
   // The mutex guards the fields below.
-  std::string beside;  // Fabric::look_at() sets this alternative path of the UCX library.
+  std::string beside;  // Fabric::look_at() sets this file path of an alternative UCX library.
   std::unique_ptr<const UcxLibrary> library;
   std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // The key is the NIC's name.
 };
@@ -50,7 +51,7 @@ void warn_of_ucx_copies() {
                             copies.back() + ", before kvstore connects");
 }
 
-// Only the names of RDMA NICs include a port, as in "mlx5_0:1".
+// An RDMA NIC is recognised by the port suffix in its name, as in "mlx5_0:1".
 bool is_rdma(const std::string& nic) { return nic.find(':') != std::string::npos; }
 
 // Returns the network interface under a Soft-RoCE NIC, or "" for any other NIC.
@@ -147,9 +148,9 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   const auto set = [&](const char* name, const std::string& value, const char* what) {
     return worked(library_.modify_config(config, name, value.c_str()), what, error);
   };
-  // Soft-RoCE fails a queue pair that sends while its link is down, and UCX aborts the process if
-  // it is a datagram (UD) queue pair. Connection setup and keepalives therefore use TCP on the same
-  // link.
+  // On Soft-RoCE, use TCP instead of RDMA datagrams (UD) for connection setup and keepalives.
+  // Sending a datagram while the link is down puts the queue pair into an error state, and UCX then
+  // aborts the process.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "disable datagram transports"))
     return false;
@@ -163,8 +164,9 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
                          kinds.find(",tcp") != std::string::npos);
   const char* const no_block = release_ >= kRdmaRelease ? "TCP_CONN_NB" : "CONN_NB";
   if ((has_tcp || !netdev.empty()) && !set(no_block, "y", "connect without blocking")) return false;
-  // UCX 1.22 checks every RoCE NIC's routes against the first NIC's netdev, and so finds the others
-  // unreachable. That check is turned off, since a probe tests each path anyway.
+  // Turn off UCX's RoCE reachability check. UCX 1.22 looks up all routes on the first NIC's
+  // interface, so it wrongly finds the other NICs unreachable. kvstore probes each network path
+  // itself anyway.
   const bool checks_routes = release_ >= std::pair(1U, 19U) && is_rdma(nic_);
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
@@ -182,8 +184,9 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// Reopens the context without AWS EFA devices if UCX selected one although the user did not ask for
-// its `srd` transport. is_srd_asked_for() explains the risk.
+// If UCX has selected an AWS EFA device, reopens the UCX context without it, unless the user has
+// explicitly enabled EFA's `srd` transport. With srd, a failed read may still overwrite its buffer
+// later.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;
@@ -202,7 +205,9 @@ bool Fabric::leave_out_srd(std::string* error) {
   return open_context(others, error);
 }
 
-// No checksum covers what a NIC writes to a GPU, so a late or misplaced read would go unnoticed.
+// Returns why GPUDirect RDMA is unsafe in this process, or null if it is safe. The rules are strict
+// because data that a NIC writes directly to GPU memory is not checksummed, so corruption would go
+// unnoticed.
 const char* Fabric::gpudirect_refusal() const {
   if (has_srd_) return "a read over EFA's srd may arrive after it has failed";
   if (loaded_ucx_copies().size() > 1) return "the process has loaded several copies of UCX";
@@ -223,7 +228,8 @@ bool Fabric::start(std::string* error) {
   address_.assign(static_cast<const char*>(address), bytes);
   constexpr uint64_t kMemoryKinds = 4, kCuda = 2;
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
-  // UCX's older protocol selection would use the CPU to copy short reads into GPU memory.
+  // GPUDirect needs UCX's newer protocols (UCX_PROTO_ENABLE). With the older ones, UCX completes
+  // small reads with a CPU copy, which cannot write to GPU memory.
   const std::string choice = ucx_settings("_PROTO_ENABLE");
   const bool chooses_well = release_ >= kRdmaRelease && (choice.empty() || choice.ends_with("y"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
@@ -265,8 +271,9 @@ Fabric::~Fabric() {
   if (context_ != nullptr) library_.close_context(context_);
 }
 
-// Runs the fabric's progress thread, which serves peers' reads. It also drives reader_, because UCX
-// sends the keepalives that detect dead peers only while a worker is progressed.
+// Runs the fabric's progress thread, which serves peers' reads. The thread also polls the worker
+// for our own reads (reader_), because UCX sends keepalives, and so detects dead peers, only while
+// a worker is polled.
 void Fabric::progress() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
@@ -285,8 +292,8 @@ void Fabric::progress() {
   }
 }
 
-// Locks mutex_ ahead of the progress thread. std::mutex is not fair, so that thread would otherwise
-// relock it immediately and starve the callers.
+// Locks mutex_, and asks the UCX progress thread to yield it. std::mutex is not fair, so the
+// progress thread could otherwise keep relocking it and starve other threads.
 std::unique_lock<std::mutex> Fabric::turn() {
   wanted_.fetch_add(1);
   std::unique_lock lock(mutex_);
@@ -359,8 +366,8 @@ bool Fabric::is_lent(Range range) const {
   });
 }
 
-// Splits copies at the boundaries of registered regions. If a target spanned two regions, UCX would
-// register both again as one.
+// Splits reads so that no destination buffer spans two RDMA memory registrations. For such a
+// buffer, UCX would register both memory regions again as a single one.
 std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());

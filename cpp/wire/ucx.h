@@ -2,13 +2,13 @@
 // shared memory or TCP otherwise. UCX is loaded at run time, so the rest of kvstore works without
 // it. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
 //
-// Each NIC has its own Fabric, because UCX fails a whole connection when one of its lanes fails,
-// and then selects the dead NIC again. An RDMA NIC has two workers: one serves peers, and one reads
-// from all peers. Without RDMA each connection has its own worker, because UCX closes a TCP
-// connection's sockets only together with its worker.
+// Each NIC has its own Fabric, because a UCX connection over several NICs fails as soon as one NIC
+// does, and UCX picks the dead NIC again on reconnecting. An RDMA NIC has two UCX workers: one
+// serves peers, and one reads from them. Over TCP each connection has its own worker, since only
+// destroying a worker closes its sockets.
 //
-// The receiver starts every transfer, and nobody writes to remote memory. Therefore no data arrives
-// late: once read() has returned, its targets are not touched again.
+// All transfers are reads started by the receiver, and no process writes to a peer's memory. Once
+// read() has returned, delayed data therefore cannot overwrite its destination buffers.
 //
 // A Fabric is thread-safe. It owns its connections, its memory registrations and a progress thread,
 // which also serves peers' reads on transports that lack one-sided reads.
@@ -43,8 +43,8 @@ using Fabrics = std::vector<std::shared_ptr<Fabric>>;
 
 class Fabric : public std::enable_shared_from_this<Fabric> {
  public:
-  // Sets the path of an alternative to the system's UCX library (see UcxLibrary::open). Call this
-  // before the first open().
+  // Sets the file path of a UCX library that may be loaded instead of the system's (see
+  // UcxLibrary::open). Call this before the first open().
   static void look_at(const std::string& path);
   // Returns the process-wide fabric for `nic`. If `nic` is empty, UCX selects the devices. On
   // failure, returns null and sets `*error`.
@@ -79,21 +79,24 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::string key_;
   };
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
-  // A node sets has_pool once its whole pool is registered with this fabric. Until then, UCX would
-  // have to register the target of each read into the pool.
+  // A node sets has_pool once its whole memory pool is registered for RDMA on this NIC. Before
+  // that, every read into the pool would need a memory registration of its own.
   std::atomic<bool> has_pool{false};
-  // This flag is set during a memory registration that may hold the mutex for minutes. New reads
-  // then wait for the flag instead of the mutex, so that they can time out.
+  // This flag is set while an RDMA memory registration holds the mutex, which can take minutes. New
+  // reads wait for the flag to clear instead of blocking on the mutex, so that they can still time
+  // out.
   std::atomic<bool> is_held_up{false};
 
-  // A StagingBuffer is registered memory for blocks in transit. It lives as long as the fabric,
-  // because registration is slow and a peer may still read it after a timeout.
+  // A StagingBuffer is RDMA-registered memory for blocks in transit. It is freed only with the
+  // Fabric, because registering memory is slow, and because a peer may still be reading the buffer
+  // after a timeout.
   struct StagingBuffer {
     std::unique_ptr<uint8_t[]> allocation;
     std::span<uint8_t> memory;  // The memory is page-aligned, so it can be pinned for a GPU.
     void* handle = nullptr;
     std::string key;
-    std::shared_ptr<void> pin;  // The buffer's current user may attach its GPU pinning here.
+    // If the buffer has been page-locked for GPU copies, this handle keeps it locked.
+    std::shared_ptr<void> pin;
   };
   // Returns a buffer of at least `bytes`. On failure, returns null and sets `*error`.
   StagingBuffer* take_staging(uint64_t bytes, std::string* error);
@@ -112,9 +115,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t bytes;
     const std::string* key;  // The remote key must cover the whole source range.
   };
-  // Reads from the peer at `address`, and returns kDone only if every copy completed. Reads already
-  // posted to the NIC may exceed the deadline by timing.network.rdma_finish, because only closing
-  // their connection can stop them.
+  // Reads from the peer at `address`, and returns kDone only if every copy completed. A posted RDMA
+  // read can only be cancelled by closing the connection, so the call waits up to
+  // timing.network.rdma_finish past the deadline for such reads to finish.
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -139,7 +142,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     size_t awaited = 0;  // The current read still needs this many replies.
     size_t owed = 0;     // This many replies are outstanding, including those of abandoned reads.
     Nanos moved = 0;     // The connection last had traffic or became idle at this time.
-    uint32_t question = 0;  // Replies must carry this sequence number of the latest request.
+    // This is the sequence number of the latest read request. Replies with any other number are
+    // dropped.
+    uint32_t question = 0;
     std::vector<Range> ranges;
     std::vector<Copy> asked;
     std::map<std::string, void*> keys;  // This cache maps packed remote keys to unpacked ones.
@@ -151,7 +156,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   struct Answer;
   // Emulated reads use these active-message ids for their requests and replies.
   static constexpr unsigned kQuestion = 1, kAnswer = 2;
-  // A worker is progressed at most this many times in a row, because that holds the mutex.
+  // A UCX worker is polled at most this many times in a row, because polling holds the mutex.
   static constexpr int kStepsMax = 64;
   static constexpr std::chrono::microseconds kLookAtReads{20};
 
@@ -164,7 +169,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
-  // Creates a UCX worker. Unless `handle` is null, it is called for active messages with this id.
+  // Creates a UCX worker. The optional `handle` callback receives the active messages of type `id`.
   bool open_worker(void** worker, unsigned id, Handler* handle, void* of, std::string* error) const;
   bool worked(int8_t status, const char* what, std::string* error) const;
   // Registers memory with UCX and packs its remote key. REQUIRES: mutex_ is held.
@@ -191,12 +196,16 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool is_lent(Range range) const;
   std::vector<Copy> within_regions(std::span<const Copy> copies) const;
   void* key_of(UcxConnection& connection, const std::string& packed);
-  // post() and ask() start reading a prefix of `copies`, and return the length of that prefix.
+  // post() and ask() start as many of `copies` as they can, in order, and return how many they
+  // started.
   size_t post(Reading& reading, std::span<const Copy> copies);
   size_t ask(UcxConnection& connection, std::span<const Copy> copies);
-  // UCX calls posted_done() when a request completes. `of` points to its UcxConnection.
+  // UCX calls posted_done() when a request completes. The last argument is the request's
+  // UcxConnection.
   static void posted_done(void* request, int8_t status, void* of);
-  static void read_done(void* request, int8_t status, void* of);  // `of` points to a Reading.
+  // UCX calls read_done() when a one-sided read completes. The last argument is the caller's
+  // `Reading` struct.
+  static void read_done(void* request, int8_t status, void* of);
   static Handler answer, take_answer;
 
   const UcxLibrary& library_;

@@ -69,8 +69,8 @@ inline constexpr uint32_t kCallbackField = 2, kOfField = 4, kFlagsField = 16;
 inline constexpr uint32_t kCloseAtOnce = 1;  // This flag closes an endpoint without flushing it.
 // These send flags give the receiver a reply endpoint, and force UCX's eager protocol.
 inline constexpr uint32_t kWithOrigin = 1, kEager = 2;
-// These bits of MessageOrigin::mask say that the reply endpoint is set, and that the data has not
-// arrived yet (UCX's rendezvous protocol).
+// These are bits of MessageOrigin::mask. kOriginThere means that the reply endpoint is set.
+// kStillToCome means that the message's data has not arrived yet (UCX's rendezvous protocol).
 inline constexpr uint64_t kOriginThere = 1, kStillToCome = 1 << 17;
 
 inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // UCX's error statuses are negative.
@@ -111,14 +111,16 @@ struct UcxLibrary {
   int8_t (*request_status)(void* request);
   void (*free_request)(void* request);
 
-  // Loads UCX permanently, or returns null and sets `*error`. The order of preference is a copy
-  // that is already loaded, the system's, and the one at `beside`. A renamed copy at `beside`, as
-  // in NIXL's wheel, precedes the system's, because NIXL would load it anyway.
+  // Loads UCX permanently, or returns null and sets `*error`. It prefers a UCX that is already
+  // loaded, then the system's, then the library at the given path. If that path is a renamed
+  // library bundled in a wheel such as NIXL's, it is preferred to the system's, because NIXL would
+  // load it anyway.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
-// Returns the paths of the UCX libraries in this process, in load order. Each copy hooks munmap for
-// its registration cache, so only the last one is notified of unmapped memory.
+// Returns the paths of the UCX libraries in this process, in load order. Having several is unsafe:
+// each hooks munmap to invalidate its cached RDMA memory registrations, but only the hook installed
+// last is called.
 std::vector<std::string> loaded_ucx_copies();
 
 // A non-blocking UCX call returns a request, null if it has already completed, or a small negative
@@ -136,8 +138,9 @@ std::string printed_by(const std::function<void(FILE*)>& print);
 // "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
 std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 
-// Returns whether UCX_TLS names EFA's transport `srd`; only then does an EFA count as an RDMA NIC.
-// After a failure UCX reports srd's reads as cancelled while the NIC may still write their targets.
+// Returns whether the user has enabled AWS EFA's `srd` transport in UCX_TLS. EFA is opt-in because,
+// after a connection failure, UCX reports reads as cancelled while the NIC may still write to their
+// buffers.
 bool is_srd_asked_for();
 
 // Names a connection's UCX lanes that support one-sided reads. If there are none, names all lanes

@@ -14,12 +14,14 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kInFlightMax = 256;  // One emulated read request names at most this many ranges.
-// A connection has at most this many reads in flight. To cancel them, UCX posts a request of its
-// own, which needs room in the send queue of 256 entries.
+// A connection has at most this many RDMA reads in flight. The limit leaves room in the 256-entry
+// send queue, because UCX must post one more request to cancel the reads.
 constexpr size_t kPostedMax = 128;
-// Idle connections are closed while there are more private workers than this.
+// Each non-RDMA connection has its own UCX worker. When the number of such workers exceeds this
+// limit, idle connections are closed.
 constexpr size_t kWorkersMax = 256;
-// A connection caches at most this many remote keys, one per piece of a pool or client buffer.
+// A connection caches at most this many RDMA remote keys. Each memory region that the peer has
+// registered has its own key.
 constexpr size_t kKeysMax = 8192;
 // A read that has made no progress for this long is polled less often.
 constexpr Nanos kSilent = 5 * kMillisecond;
@@ -75,7 +77,9 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::open_connection(const std::string
     auto connection = std::make_shared<UcxConnection>(library_, address, reader_);
     if (!open_endpoint(*connection)) return nullptr;
     if (connection->reads) return connection;
-    close(*connection);  // Emulated reads need a private worker, so the connection is reopened.
+    // This connection lacks one-sided reads. Emulating them needs a dedicated UCX worker, so
+    // reconnect with one.
+    close(*connection);
   }
   auto connection = std::make_shared<UcxConnection>(library_, address);
   std::string error;
@@ -114,7 +118,8 @@ void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
 }
 
 // Receives the replies still due on idle connections, and then closes expired or surplus
-// connections. The order matters: with UCX 1.13, replying to a closed connection aborts the peer.
+// connections. The order matters: a peer with UCX 1.13 crashes if it replies on a connection that
+// we have closed.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
@@ -144,7 +149,8 @@ bool Fabric::drain() {
 }
 
 // Returns whether to keep an idle connection. RDMA connections are slow to set up, so they are kept
-// while the peer is alive. The loop triggers UCX's keepalive, which runs once in 32 progress calls.
+// while the peer is alive. To check the peer, the worker is polled repeatedly, because UCX runs its
+// keepalive only on every 32nd poll.
 bool Fabric::outlives_idling(UcxConnection& connection) {
   if (!connection.reads || connection.posted > 0) return false;
   for (int step = 0; step < kStepsMax && !connection.lost; ++step)
@@ -153,8 +159,8 @@ bool Fabric::outlives_idling(UcxConnection& connection) {
   return !connection.lost;
 }
 
-// Force-closes the connection's endpoint. Outstanding reads complete in later progress calls, each
-// once the NIC has stopped writing to its target.
+// Force-closes the connection's UCX endpoint. Reads in flight do not end immediately: UCX completes
+// each one later, when the NIC can no longer write to its buffer.
 void Fabric::cut(UcxConnection& connection) {
   connection.lost = true;
   if (connection.endpoint == nullptr) return;
@@ -322,9 +328,9 @@ void Fabric::posted_done(void* request, int8_t status, void* of) {
   connection.library.free_request(request);
 }
 
-// Sends one read request, which the peer answers with one message per range. UCX's own emulation is
-// avoided, because it crashes the peer if the reader dies mid-read. Nothing is sent while earlier
-// replies are outstanding, since the queue would only grow.
+// Emulates RDMA reads by sending one request, which the peer answers with a message per byte range.
+// UCX's built-in emulation is not used, because it crashes the peer if the reader dies mid-read. To
+// keep the peer's queue short, nothing is sent until all earlier replies have arrived.
 size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
   if (copies.empty() || connection.posted + connection.owed > 0) return 0;
   const auto some = copies.first(std::min(copies.size(), kInFlightMax));
@@ -352,7 +358,9 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    uint32_t range;  // The range's index is kInFlightMax if its memory is not registered.
+    // This is the index of the requested byte range. The value kInFlightMax means that the range
+    // was refused, because it is outside registered memory.
+    uint32_t range;
   };
   Fabric& fabric;
   Header header;
@@ -406,7 +414,8 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   if (whole && about.range < connection.asked.size() &&
       connection.asked[about.range].bytes == bytes) {
     std::memcpy(connection.asked[about.range].target, data, bytes);
-    // An impossible length makes a duplicate reply for this range fail the check above.
+    // Mark the range as received by giving it an impossible length, so that a duplicate reply is
+    // rejected.
     connection.asked[about.range].bytes = UINT64_MAX;
     --connection.awaited;
   } else {

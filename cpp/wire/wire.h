@@ -67,7 +67,7 @@ enum class Type : uint16_t {
   kTicketIs,
   kVerify,
   kVerified,
-  kComplain,  // Complain has no reply.
+  kComplain,  // A `Complain` message reports a checksum mismatch, and has no reply.
   kApply,
   kApplied,
   kClear,
@@ -164,18 +164,23 @@ struct Hello {
   static constexpr Type kType = Type::kHello;
   uint16_t version_min = kVersionMin;
   uint16_t version_max = kVersionMax;
-  bool data = false;  // The connection is a data connection of `session`, not a control connection.
+  // If true, this is an additional data connection for an existing session. If false, it is the
+  // session's main (control) connection.
+  bool data = false;
   bool wants_memory = false;  // The client asks to map the pool, which needs a unix socket.
   Nonce nonce{};
-  // A data connection joins this session, and a control connection from the same process takes it
-  // over. Zero requests a new session.
+  // Zero requests a new session. A client passes an existing session's id to add a data connection,
+  // or to resume the session after reconnecting.
   Id session;
-  uint64_t epoch = 0;  // The client last saw this epoch of the node, or sends zero.
-  // The record is the namespace's canonical description. Its SHA-256 is the namespace's digest.
+  // A node picks a random epoch at each start. The client sends the last one that it saw, or zero.
+  uint64_t epoch = 0;
+  // The record is the serialised description of the client's namespace (model, layout, tenant and
+  // so on). Its SHA-256 identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // A non-empty digest identifies the namespace instead of the record's hash, so the record can
-  // omit a secret salt. The field is sent only if version_min >= 2.
+  // The server normally identifies the namespace by hashing `record`. A client with a secret salt
+  // leaves the salt out of the record, and sends the hash here instead. The field is sent only if
+  // version_min >= 2.
   std::string digest{};
   // A client that uses a tenant token names the tenant here. This also needs version_min >= 2.
   std::string tenant{};
@@ -192,7 +197,8 @@ struct Challenge {
   Nonce nonce{};
   Digest proof{};
   uint64_t epoch = 0;
-  // Since wire version 2, the server adds a proof for each other token that it accepts.
+  // A server may accept several tokens, as during a token rotation. It sends a proof for each
+  // additional one here (since wire version 2).
   std::vector<Digest> other_proofs{};
   void fields(auto& c) {
     c(version)(nonce)(proof)(epoch);
@@ -214,7 +220,8 @@ struct Welcome {
   uint32_t namespace_version = 0;
   uint64_t lease_ns = 0;
   uint64_t pool_bytes = 0;
-  // The shared slot headers have this size. It is zero if no memory was passed with this message.
+  // This is the size of the shared memory that holds the pool's slot headers, or zero if the client
+  // does not get shared memory.
   uint64_t header_bytes = 0;
   uint64_t view_bytes_max = 0;
   bool taken_over = false;
@@ -225,7 +232,9 @@ struct Welcome {
     c(session)(epoch)(namespace_version)(lease_ns)(pool_bytes)(header_bytes);
     c(view_bytes_max)(taken_over)(socket)(master);
   }
-  uint64_t connection = 0;           // A Sever request identifies this connection by this number.
+  // The server gives each connection a number, so that a client can later ask it to close a stalled
+  // one (see Sever).
+  uint64_t connection = 0;
   std::vector<std::string> paths{};  // A node with several addresses lists them here.
   void fields3(auto& c) { c(connection).list(paths, kPathsMax, 4, kAddressBytesMax); }
 };

@@ -48,9 +48,13 @@ struct ClusterNode {
   std::vector<std::string> paths{};  // A node with several addresses lists them here.
   void fields3(auto& c) { c.list(paths, kPathsMax, 4, kAddressBytesMax); }
   uint16_t version = 0;  // The node speaks this wire version. Zero means unknown.
-  bool keeps = false;    // The node's blocks can survive a restart, on SSD or in a preserved pool.
+  // The node's blocks can survive a restart, either on SSD or in a DRAM pool that outlives the
+  // process.
+  bool keeps = false;
   void fields4(auto& c) { c(version)(keeps); }
-  bool fenced = false;  // The node may have missed removals, so clients must not read from it.
+  // The node may still hold blocks that were removed while it was unreachable, so clients must not
+  // read from it.
+  bool fenced = false;
 };
 
 // ---- locating blocks ----------------------------------------------------------------------------
@@ -60,22 +64,26 @@ struct Locate {
   std::vector<BlockKey> keys;
   bool run = true;           // The lookup stops at the first key that no node holds.
   bool counted = false;      // The lookup is a prefix match, and counts in the hit statistics.
-  uint64_t map_version = 0;  // The caller has this version of the node map.
+  uint64_t map_version = 0;  // This is the version of the node list that the client has cached.
   void fields(auto& c) { c.list(keys)(run)(counted)(map_version); }
-  bool wants_states = false;  // The reply must include node states even if the map is unchanged.
+  // If true, the reply includes each node's NodeState even if the client's node list is up to date.
+  bool wants_states = false;
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
-  // The hit statistics count `block_tokens` tokens per key, and at most `held_max` hits, which is
-  // the length of the prefix that all other ranks hold.
+  // Both fields are for the hit statistics. `block_tokens` is the number of tokens per key. A block
+  // is a hit only if all ranks have it, so `held_max` caps the hit count at the prefix length found
+  // for the other ranks.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // A counted match also sends the skipped prefix before `keys`, which is not looked up.
+  // These are the prompt's keys before `keys`, which the client skips. They are not looked up, and
+  // are sent only if the match counts in the hit statistics.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
-  // The caller needs the full membership for a removal or an upsert.
+  // The client asks for the complete list of the cluster's nodes, because it is about to remove or
+  // overwrite blocks on all of them.
   bool wants_membership = false;
-  // If `groups` is set, the request acts as a MatchGroups, and `run` equals `counted`. The reply's
-  // `runs` is then filled only for a counted match. It locates the first group's shards for `rank`
-  // at the preferred tensor-parallel size.
+  // If `groups` is not empty, the master matches all KV groups, as for a MatchGroups request. The
+  // `run` and `counted` flags must then be equal. If both are true, the reply also says which nodes
+  // hold the first group's blocks for `rank`, at the preferred tensor-parallel size.
   std::vector<Group> groups{};
   bool gaps = false;
   uint16_t rank = 0;
@@ -86,13 +94,14 @@ struct Locate {
 };
 struct HeldRun {
   uint32_t blocks = 0;
-  std::vector<uint32_t> nodes;  // Each of these nodes holds every block of the run.
-  uint32_t on_disk = 0;         // The last `on_disk` entries of `nodes` hold the blocks on SSD.
+  // Each of these nodes holds all blocks in this range of consecutive blocks.
+  std::vector<uint32_t> nodes;
+  uint32_t on_disk = 0;  // The last `on_disk` entries of `nodes` hold the blocks on SSD.
   void fields(auto& c) { c(blocks).list(nodes, kNodesMax)(on_disk); }
 };
-// Located lists the holders of the requested keys, or of their cached prefix. `nodes` is filled
-// only if the caller's node map is outdated. `settled` is false while the index is incomplete,
-// because the master has just started or a node has just joined.
+// The `Located` reply says which nodes hold the requested blocks. It includes the node list only if
+// the client's copy is outdated. The `settled` flag is false while the master's index is
+// incomplete, because the master has just started or a node has just joined.
 struct Located {
   static constexpr Type kType = Type::kLocated;
   std::vector<HeldRun> runs;
@@ -109,19 +118,28 @@ struct Located {
     for (NodeState& state : states) c(state.load.spare_bytes);
     for (ClusterNode& node : nodes) node.fields3(c);
   }
-  uint64_t member_records = 0;  // All masters with the same membership compute this same digest.
-  // Some members are no longer listed, so removals must be deferred for them.
+  // This is a hash of the cluster's membership. Masters that agree on the membership send the same
+  // value.
+  uint64_t member_records = 0;
+  // Some nodes are down and missing from `nodes`, but may come back with their blocks. A client
+  // that removes blocks must ask the master to replay the removal to those nodes later (see Defer).
   bool any_forgotten = false;
-  // The membership is persisted and has been loaded, and all members speak wire version 4 or later.
+  // If true, the master has loaded the cluster's membership from persistent storage, and all nodes
+  // speak wire version 4 or later.
   bool durable = false;
-  // `nodes` may be incomplete for this much longer. This field and the next two are set only if the
-  // request had wants_membership.
+  // Nodes may still be joining this master, so the client must wait this long before it treats the
+  // node list as complete. This field and the next two are set only if the request had
+  // wants_membership.
   Nanos complete_in = 0;
-  // Removals in this namespace must be deferred for the members with these epochs.
+  // These nodes, identified by their epochs, are down but may come back with blocks of this
+  // namespace. A client that removes blocks names them in a Defer request, so that they apply the
+  // removal later.
   std::vector<uint64_t> forgotten{};
-  // `quiet` is true if lookups see every member's blocks, and no copy between nodes is pending.
+  // If true, a lookup cannot overlook a block: the blocks of all nodes are visible, and none is
+  // being copied between nodes.
   bool quiet = false;
-  // `writers` and `holders` are set only if the request had KV groups and the index is complete.
+  // The next two fields answer a match across KV groups. They stay empty while the master's index
+  // is incomplete.
   std::vector<Writers> writers{};
   std::vector<uint32_t> holders{};  // These nodes hold the blocks that the group match found.
   uint32_t hits = 0;                // The master counted this many hits for the request.
@@ -130,7 +148,9 @@ struct Located {
     c(member_records)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
     c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
-  bool stores_removals = false;  // The master stores removals durably for members that are down.
+  // If true, the master persists the block removals that a node misses while it is down, and
+  // replays them when the node rejoins.
+  bool stores_removals = false;
   void fields5(auto& c) {
     for (ClusterNode& node : nodes) c(node.fenced);
     c(stores_removals);
@@ -149,16 +169,19 @@ struct NodesAre {
   std::vector<NodeState> states{};  // There is one entry per node.
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
   std::vector<uint32_t> slow{};  // Clients have recently avoided these nodes as slow.
-  // These nodes are in a warm restart that has not timed out yet.
+  // These nodes are restarting with their DRAM pool preserved, and the master still expects them
+  // back.
   std::vector<uint32_t> restarting{};
-  // The node map's version is an even number while nodes may still be joining a new master.
+  // This is the version of the node list. An even value means that the master has just started, so
+  // the list may be incomplete.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
     for (ClusterNode& node : nodes) node.fields3(c);
     c(map_version);
   }
-  std::vector<uint32_t> absent{};  // Removals do not wait for these nodes.
+  // These nodes are down, and a client that removes blocks does not wait for them.
+  std::vector<uint32_t> absent{};
   void fields5(auto& c) { c.list(absent, kNodesMax); }
 };
 
@@ -174,31 +197,35 @@ struct NamespaceVersion {
 
 // ---- removals for members that are away (wire 4) -----------------------------------------------
 
-// Defer asks the master to store a removal, and to deliver it to each listed member when it
-// returns.
+// A `Defer` request asks the master to persist a block removal on behalf of nodes that are down.
+// Each listed node receives the removal when it rejoins.
 struct Defer {
   static constexpr Type kType = Type::kDefer;
-  bool unpins = false;  // The request ends the keys' persistent pins instead of removing blocks.
+  // If true, the blocks are not removed, and only their persistent pins are released.
+  bool unpins = false;
   std::vector<BlockKey> keys;
-  std::vector<uint64_t> members;  // Members are identified by their epochs.
+  // Each node is identified by its epoch, the random id that it picks at startup.
+  std::vector<uint64_t> members;
   void fields(auto& c) { c(unpins).list(keys).list(members, kNodesMax); }
 };
 struct Deferred {
   static constexpr Type kType = Type::kDeferred;
-  std::string error;  // The error is empty if the master has stored the removal.
-  // The master computes this membership digest after storing the removal.
+  std::string error;  // The error is empty if the master has persisted the deferred block removal.
+  // This is a hash of the cluster's membership, taken after the block removal was persisted. The
+  // client repeats the removal if the membership has changed.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
-// Missed delivers a removal to a member that was away when it happened.
+// A `Missed` entry tells a rejoining node which blocks were removed while it was down.
 struct Missed {
-  // Since wire version 5, `digest` may be one of these words. The node then drops all its blocks,
-  // or all blocks on its disks.
+  // Since wire version 5, `digest` may hold one of these words instead of a namespace id.
+  // kEverything makes the node drop all its blocks, and kDisks all its blocks on SSD.
   static constexpr const char *kEverything = "everything", *kDisks = "disks";
   uint64_t name = 0;
   std::string digest;  // The digest identifies the namespace.
   bool unpins = false;
-  // The removal covers the whole namespace, because there were too many keys to store.
+  // If true, the node must drop the whole namespace, because more blocks were removed than the
+  // master could record.
   bool all = false;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(name)(digest, 32)(unpins)(all).list(keys); }
@@ -212,10 +239,13 @@ struct Join {
   ClusterNode self;
   void fields(auto& c) { c(self); }
   void fields3(auto& c) { self.fields3(c); }
-  std::vector<uint64_t> storage{};  // These ids identify the node's disks and preserved pool.
+  // These ids identify the storage that survives a restart of the node: its disks, and its DRAM
+  // pool if that is preserved.
+  std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // A node that rejoins after an absence sends the id of the stored membership it belonged to.
+  // The masters' persistent list of nodes has an id. A rejoining node sends the id of the list in
+  // which it was last recorded.
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -224,25 +254,29 @@ struct Joined {
   static constexpr Type kType = Type::kJoined;
   uint32_t node = 0;
   void fields(auto& c) { c(node); }
-  // The namespace versions let the node apply missed clears before it reports any block.
+  // Clearing a namespace raises its version. The joining node uses these versions to drop cleared
+  // blocks before it reports what it holds.
   std::vector<NamespaceVersion> namespaces{};
   void fields3(auto& c) { c.list(namespaces, kNamespacesMax, 8); }
   std::vector<std::string> paths{};  // A master with several addresses lists them here.
-  std::vector<Missed> missed{};      // The node applies these removals before it reports any block.
+  // These blocks were removed while the node was down. The node drops them before it reports what
+  // it holds.
+  std::vector<Missed> missed{};
   void fields4(auto& c) {
     c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
   }
-  // These disks of the node are stale, because another copy of them has been in service since. The
-  // join is refused if `outdated` or `twin` is set.
+  // The joining node's disks with these ids are outdated copies: a newer copy of each has already
+  // been used in the cluster. The join is refused if this field or `twin` is set.
   std::vector<uint64_t> outdated{};
-  // A running member at this address has a disk with the same id as one of the node's.
+  // If a running node has a clone of one of the joining node's disks (the same disk id), this is
+  // the running node's address.
   std::string twin{};
   void fields5(auto& c) { c.list(outdated, kStorageIdsMax)(twin, kAddressBytesMax); }
 };
 
-// A StripeReport lists the changes to one stripe of a node's block table, in order. A resync
-// instead sends the stripe's full contents in several reports, with `begins` set on the first and
-// `ends` on the last.
+// A node's block table is partitioned into stripes, and a StripeReport lists one stripe's changes
+// in order. To resync, the node instead sends the stripe's full contents in several reports, and
+// sets the `begins` flag on the first and the `ends` flag on the last.
 struct StripeReport {
   uint32_t stripe = 0;
   bool begins = false;
@@ -253,10 +287,13 @@ struct StripeReport {
 };
 // Restart describes the progress of a warm restart, in which a node's pool outlives its process.
 struct Restart {
-  // A node's final report sets how many nanoseconds the next process has to return with the pool.
+  // In its last report before a warm restart, a node asks the master to wait this many nanoseconds
+  // for the new process to join.
   int64_t away_for = 0;
-  bool restoring = false;  // The node has not yet reported all blocks of the previous process.
-  bool has_kept = false;   // The node has taken over blocks from the previous process.
+  // After a warm restart, this flag is set until the node has reported all the blocks that it took
+  // over.
+  bool restoring = false;
+  bool has_kept = false;  // The node has taken over blocks from the previous process.
   void fields(auto& c) { c(away_for)(restoring)(has_kept); }
 };
 struct Report {
@@ -266,7 +303,7 @@ struct Report {
   bool leaves = false;  // The node is leaving, and sends no further report.
   std::vector<StripeReport> stripes;
   std::vector<NamespaceVersion> namespaces;  // Only new and cleared namespaces are listed.
-  uint64_t updates_seen = 0;                 // The node echoes this value from the last Reported.
+  uint64_t updates_seen = 0;  // The node echoes this value from the master's last reply.
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
     c.list(namespaces, kNamespacesMax, 8)(updates_seen);
@@ -278,15 +315,18 @@ struct Report {
   void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
   // The node sends all its token revocations whenever any of them has changed.
   std::vector<Revocation> revocations{};
-  // The node echoes this value from Reported once it enforces those revocations.
+  // Once the node enforces a master's list of revoked tokens, it acknowledges the list's version
+  // number here.
   uint64_t revocations_seen = 0;
   std::vector<MasterMatches> matches{};  // The node relays these hit statistics from other masters.
   Restart restart{};
   std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
-  // A node that accepts eviction plans reports its capacity and mean block size. Others send zeros.
+  // A node that follows the master's adaptive eviction policy reports its capacity and mean block
+  // size here. Other nodes send zeros.
   uint64_t planned_bytes = 0, block_bytes = 0;
-  // The node relays these prompts from standby masters to the leader.
+  // Standby masters have served prefix matches for these prompts. The node relays them to the
+  // leading master, whose eviction policy needs to see all prompts.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
@@ -295,10 +335,11 @@ struct Report {
     for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  // The node acknowledges these missed removals (Missed::name) once a restart cannot undo them.
+  // The node acknowledges deferred block removals by their ids (Missed::name), once it has applied
+  // them durably.
   std::vector<uint64_t> applied{};
-  // `follows_plan` and `gain_ppm` repeat `is_active` and `gain_ppm` of the node's latest
-  // EvictionPlan.
+  // The node echoes two values from its latest EvictionPlan: whether the plan is active, and its
+  // hit ratio gain over LRU.
   bool follows_plan = false;
   int64_t gain_ppm = 0;
   void fields4(auto& c) {
@@ -307,10 +348,12 @@ struct Report {
     copies.fields4(c);
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
-  std::vector<DiskHistory> disks{};  // Each disk's history is cut to its latest entry.
+  // A report carries only the latest entry of each disk's history.
+  std::vector<DiskHistory> disks{};
   bool stops = false;  // The process has stopped serving, and this is its final report.
-  // A node whose journal cannot record removals asks the master to store this mark, which makes the
-  // node empty its disks after a restart (node/stale_mark.h).
+  // If a node cannot write block removals to its SSD journal, a restart would bring the removed
+  // blocks back. The node then asks the master to persist this marker, so that it is told to empty
+  // its disks after a restart (node/stale_mark.h).
   uint64_t stale_mark = 0;
   uint32_t disks_full = 0;  // This many SSD folders are on a full file system.
   void fields5(auto& c) {
@@ -328,7 +371,8 @@ struct Reported {
   CopyInstructions copies{};
   uint64_t term = 0;  // This is the latest leadership term that the master knows.
   bool leads = true;  // The master is the leader in `term`.
-  // The master's namespace versions are current, so it cannot have missed a clear.
+  // If true, the master has the current version of every namespace, so it knows of all namespaces
+  // that were cleared.
   bool knows_versions = true;
   bool has_quotas = false;  // The node asked for the quotas, and the master knows them.
   std::vector<Quota> quotas{};
@@ -339,20 +383,23 @@ struct Reported {
   }
   // The master sends all token revocations, unless the node has already seen them.
   std::vector<Revocation> revocations{};
-  // This version number of the revocation list is zero until the master has loaded the list.
+  // This is the version of the master's list of revoked tokens, or zero if the list is not loaded
+  // yet.
   uint64_t revocations_seen = 0;
   MasterMatches matches{};  // The node relays these hit statistics to the other masters.
   EvictionPlan evictions{};
-  // A standby master sends the prompts matched since its last reply, for the node to relay to the
-  // leader.
+  // A standby master lists the prompts that clients have looked up since its last reply. The node
+  // relays them to the leading master, which plans evictions.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  uint64_t member_records = 0;  // This is the same membership digest as in Located.
-  // The node is a stored member, and has now been sent every removal and clear that it has missed.
+  // This is a hash of the cluster's membership, as in the `Located` reply.
+  uint64_t member_records = 0;
+  // If true, the master has persisted the node's membership, and has sent it all the block removals
+  // and namespace clears that it missed while down.
   bool recorded = false;
   std::vector<Missed> missed{};
   void fields4(auto& c) {
@@ -361,8 +408,11 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
-  uint64_t membership_id = 0;  // The id is set once the node is part of a persisted membership.
-  uint64_t stale_mark = 0;     // The master echoes the report's stale mark once it has stored it.
+  // This id identifies the masters' persistent list of nodes. It is zero until this node has been
+  // recorded in that list.
+  uint64_t membership_id = 0;
+  // The master echoes Report::stale_mark to confirm that the value has been persisted.
+  uint64_t stale_mark = 0;
   void fields5(auto& c) {
     c(membership_id)(stale_mark);
     matches.fields5(c);

@@ -128,8 +128,9 @@ class Coder {
     message.fields(*this);
     return *this;
   }
-  // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an item, which stops a
-  // short message from allocating a long list. `item_max` limits items that are strings or lists.
+  // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an element, which lets
+  // the decoder reject an impossible count before it allocates memory. If the elements are strings
+  // or lists, `item_max` limits their length.
   template <class Items, class... Max>
   Coder& list(Items& items, uint32_t items_max,
               size_t item_bytes = sizeof(typename Items::value_type), Max... item_max) {

@@ -15,10 +15,13 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kOffersMax = 2048;  // One report carries at most this many offers.
-inline constexpr uint32_t kUsesMax = 16384;   // One message lists at most this many used blocks.
+// One node report proposes at most this many blocks for replication.
+inline constexpr uint32_t kOffersMax = 2048;
+// One message lists at most this many recently accessed blocks.
+inline constexpr uint32_t kUsesMax = 16384;
 inline constexpr uint32_t kOrderKeysMax = 1024;
-inline constexpr uint32_t kOrdersMax = 1 << 16;  // One message carries at most this many orders.
+// One message carries at most this many orders to copy blocks between nodes.
+inline constexpr uint32_t kOrdersMax = 1 << 16;
 
 enum class CopyReason : uint8_t { kRepair, kDrain, kHot, kRequest };
 inline constexpr uint8_t kCopyReasons = 4;
@@ -28,8 +31,9 @@ inline constexpr std::array<const char*, kCopyReasons> kCopyReasonNames{"repair"
 // Route says how a peer must interpret a node's advertised address.
 enum class Route : uint8_t {
   kDirect,
-  kAtMaster,  // The node runs on the master's host, so only the address's port is used.
-  kOwnHost,   // The node listens on loopback, so only its own host can reach it.
+  // The node runs on the master's host, so peers combine the master's address with the node's port.
+  kAtMaster,
+  kOwnHost,  // The node listens on loopback, so only its own host can reach it.
 };
 inline constexpr uint8_t kRoutes = 3;
 
@@ -38,9 +42,10 @@ struct NodeState {
   uint32_t number = 0;
   NodeLoad load;
   Route route = Route::kDirect;
-  // The node has received these bytes from other nodes since it started, indexed by CopyReason.
+  // These counters give the bytes copied to this node from other nodes since it started, one per
+  // CopyReason.
   std::array<uint64_t, kCopyReasons> copied_bytes{};
-  uint64_t under_replicated_blocks = 0;  // This count comes from the master.
+  uint64_t under_replicated_blocks = 0;  // The master fills in this count, not the node.
   uint64_t disk_capacity_bytes = 0;
   uint32_t disks_off = 0;
   void fields(auto& c) {
@@ -52,7 +57,7 @@ struct NodeState {
 
 // ---- between a node and the master --------------------------------------------------------------
 
-// An Offer reports a block that may need another replica to the master.
+// With an Offer, a node tells the master that one of its blocks may need another replica.
 struct Offer {
   BlockKey key;
   uint64_t bytes = 0;
@@ -60,10 +65,11 @@ struct Offer {
   uint8_t replicas = 1;  // The block should have this many replicas.
   void fields(auto& c) { c(key)(bytes)(age)(replicas); }
 };
-// UsedBlock reports a put or read of a block that should be replicated (since wire version 4).
+// A UsedBlock tells the master that a client has put or read a block that should have several
+// replicas (since wire version 4).
 struct UsedBlock {
   Offer block;
-  uint16_t depth = 0;  // The depth is the block's position in its hash chain.
+  uint16_t depth = 0;  // The depth is the block's position in its prompt.
   bool was_put = false;
   void fields(auto& c) { c(block)(depth)(was_put); }
 };
@@ -77,15 +83,21 @@ struct HotBlock {
 struct OrderDone {
   uint64_t order = 0;
   uint32_t copied = 0;  // This many blocks were copied.
-  bool failed = false;  // The order did not finish, so a retry may copy more blocks.
+  // If true, the node could not finish the copies that the master ordered, so a retry may copy more
+  // blocks.
+  bool failed = false;
   void fields(auto& c) { c(order)(copied)(failed); }
-  // Since wire version 4, a failed order lists the blocks that did arrive and need no retry.
+  // If the copy failed partway, these blocks did arrive and need no retry (since wire version 4).
   std::vector<BlockKey> arrived{};
 };
 struct CopyDelta {
-  uint32_t drain = 0;  // Each drain has a new number. Zero means that the node is not draining.
+  // This number identifies the current attempt to drain the node. Zero means that the node is not
+  // draining.
+  uint32_t drain = 0;
   uint64_t hot_room_bytes = 0;
-  uint64_t scan = 0;  // The offers belong to the replica scan with this number.
+  // The master numbers each scan for under-replicated blocks. This is the number of the scan that
+  // produced `offers`.
+  uint64_t scan = 0;
   std::vector<Offer> offers;
   bool scan_ends = false;
   std::vector<HotBlock> hot;
@@ -95,10 +107,12 @@ struct CopyDelta {
     c.list(hot, kOffersMax, 48).list(done, kOrdersMax, 13);
   }
   std::vector<UsedBlock> used{};
-  // `used` is incomplete, because the node's log of used blocks overflowed.
+  // If true, the node's log of block accesses overflowed, so the `used` list is incomplete.
   bool uses_lost = false;
-  bool drains_all = false;  // The drain also covers the SSD tier.
-  uint32_t dry_run = 0;     // Each dry run of a drain has a new number. Zero means none is running.
+  // If true, draining the node moves its blocks on SSD as well as those in DRAM.
+  bool drains_all = false;
+  // This number identifies the current dry run of draining the node, or is zero if there is none.
+  uint32_t dry_run = 0;
   void fields4(auto& c) {
     c.list(used, kUsesMax, 52)(uses_lost)(drains_all)(dry_run);
     for (OrderDone& each : done) c.list(each.arrived);
@@ -110,9 +124,11 @@ struct Order {
   CopyReason reason = CopyReason::kRepair;
   std::string source;  // The destination pulls from the node at this address.
   Route route = Route::kDirect;
-  uint64_t epoch = 0;  // The source node must have this epoch.
+  // This is the source node's expected epoch, which changes whenever that node restarts.
+  uint64_t epoch = 0;
   std::vector<BlockKey> keys;
-  // A source with several addresses has them listed here. Reported::fields3() encodes this field.
+  // If the source node has several addresses, they are listed here. Reported::fields3() encodes
+  // this field.
   std::vector<std::string> paths{};
   void fields(auto& c) {
     c(id)(reason, kCopyReasons)(source, 1024)(route, kRoutes)(epoch).list(keys);
@@ -123,7 +139,7 @@ struct DrainProgress {
   DrainStage stage = DrainStage::kNone;
   uint64_t moved = 0;  // This many blocks have been copied to other nodes.
   uint64_t left = 0;   // This many blocks still have too few replicas on other nodes.
-  // At the last count, this many of the `left` blocks had no other replica.
+  // When last counted, this many of the remaining blocks existed only on the draining node.
   uint64_t only_here = 0;
   void fields(auto& c) {
     c(stage, static_cast<uint8_t>(DrainStage::kFailed) + 1)(moved)(left)(only_here);
@@ -131,10 +147,12 @@ struct DrainProgress {
 };
 // DryRun counts the blocks that the cluster would lose without a node (since wire version 4).
 struct DryRun {
-  uint32_t number = 0;  // The dry run's number is zero until counting has finished.
+  // This number identifies the dry run. It stays zero until all blocks have been counted.
+  uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // This many of the `only_here` blocks are recent enough for another node to keep them.
+  // Of the blocks that exist only on this node, this many were used recently enough that another
+  // node would not evict them at once.
   uint64_t young = 0;
   // This many blocks have replicas on other nodes, but too few.
   uint64_t under_replicated_blocks = 0;
@@ -143,19 +161,29 @@ struct DryRun {
   }
 };
 struct CopyInstructions {
-  uint64_t scan = 0;  // The node must run the replica scan with this number, unless it is zero.
-  // The master only counts the offered blocks, so their total size does not limit a report.
+  // A new nonzero number tells the node to start scanning for blocks that may need another replica.
+  uint64_t scan = 0;
+  // If true, the master will only count the blocks that the node lists, not copy them. The node may
+  // then ignore the usual limit on their total size per report.
   bool counts = false;
   bool wants_offers = false;
-  bool busy = false;  // Copies are under way in the cluster, so idle nodes report often too.
+  // If true, blocks are being copied somewhere in the cluster. Even an idle node then reports
+  // often, because copy orders arrive only in the replies to its reports.
+  bool busy = false;
   std::vector<Order> orders;
-  DrainProgress drain;  // The progress refers to the drain number in the node's report.
+  // This is the progress of the drain that the node named in its report (CopyDelta::drain).
+  DrainProgress drain;
   void fields(auto& c) { c(scan)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain); }
-  bool scans_all = false;  // The replica scan serves a dry run, so it covers all blocks.
-  // Each entry is 1 if other nodes now hold the corresponding block that a draining node offered.
+  // If true, the node must list all its blocks, because the master is counting them for a dry run
+  // of a drain.
+  bool scans_all = false;
+  // There is one entry for each block that a draining node listed in its report. The entry is 1 if
+  // other nodes now hold that block.
   std::vector<uint8_t> elsewhere{};
-  std::vector<UsedBlock> used{};    // Replicas of these blocks were accessed on other nodes.
-  Nanos eviction_age_min = kNever;  // This is the lowest eviction age among the full nodes.
+  std::vector<UsedBlock> used{};  // Replicas of these blocks were accessed on other nodes.
+  // A node's eviction age is the idle time of the block that it would evict next. This is the
+  // minimum over all nodes that are full.
+  Nanos eviction_age_min = kNever;
   DryRun dry_run{};
   void fields4(auto& c) {
     c(scans_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
@@ -168,11 +196,12 @@ struct CopyInstructions {
 struct Pull {
   static constexpr Type kType = Type::kPull;
   std::vector<BlockKey> keys;
-  uint64_t bytes_max = 0;  // The reply stops after the block that reaches this total size.
+  // The source node stops adding blocks to its reply once their total size reaches this limit.
+  uint64_t bytes_max = 0;
   void fields(auto& c) { c.list(keys)(bytes_max); }
-  // If `confirms` is set, the destination sends a Ping after its commit, and the source does not
-  // evict the blocks before then. A block in transit is thus always visible on one of the two
-  // nodes.
+  // If true, the destination node sends a Ping once it has committed the blocks, and the source
+  // node does not evict them until then. A block in transit is thus always visible on at least one
+  // of the two nodes.
   bool confirms = false;
   bool by_rdma = false;  // The destination can read the source's slots directly by RDMA.
   void fields3(auto& c) { c(confirms)(by_rdma); }
@@ -187,11 +216,11 @@ struct CopiedBlock {
   Checksums parts;
   std::string text;
   Nanos age = 0;
-  uint16_t depth = 0;  // The block had this position in the hash chain of its last access.
+  uint16_t depth = 0;  // This is the block's position in the prompt that last accessed it.
   uint8_t replicas = 1;
   bool kept = false;
-  // If the block was put again after a removal, this is the time since that put. Otherwise it is
-  // zero.
+  // If the block was removed and then stored again, this is the time since it was stored again.
+  // Otherwise it is zero.
   Nanos put_again = 0;
   Label label{};
   void fields(auto& c) {
@@ -199,7 +228,7 @@ struct CopiedBlock {
     c(text, kTextKeyBytesMax)(age)(depth)(replicas)(kept)(put_again)(label);
   }
 };
-// Pulled is the reply to Pull. Its payload is the concatenated bytes of the blocks.
+// `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
   static constexpr Type kType = Type::kPulled;
   uint32_t keys = 0;  // The reply covers this many leading keys of the request.
@@ -214,7 +243,8 @@ struct Pulled {
 
 // ---- from clients and tools ---------------------------------------------------------------------
 
-// Drain asks a node to start, cancel or report on moving its blocks to other nodes.
+// A `Drain` request starts or cancels moving a node's blocks to other nodes, or asks for the
+// progress.
 struct Drain {
   static constexpr Type kType = Type::kDrain;
   enum class Action : uint8_t { kLook, kBegin, kCancel };

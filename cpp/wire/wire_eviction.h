@@ -11,7 +11,8 @@
 
 namespace kvstore::wire {
 
-inline constexpr uint32_t kHintsMax = 1 << 18;  // One reply carries at most this many hints.
+// One reply carries at most this many eviction hints.
+inline constexpr uint32_t kHintsMax = 1 << 18;
 // The prompts in one message have at most this many keys in total.
 inline constexpr uint32_t kPromptKeysMax = 1 << 17;
 inline constexpr uint32_t kPromptTenantBytesMax = 256;
@@ -22,7 +23,8 @@ struct Prompt {
   bool whole = false;  // The prompt's last block was already cached when it was matched.
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;  // The caller already has this many leading blocks, and asks for the rest.
-  // The keys come from a put that extends a prompt, and the first key is the new blocks' parent.
+  // If true, the keys come from a put that appends blocks to an earlier prompt. The first key is
+  // that of the block just before the new ones.
   bool extends = false;
   // The model has sliding windows or recurrent states, so a hit needs the prompt's last blocks.
   bool needs_tail = false;
@@ -32,17 +34,17 @@ struct Prompt {
 
 struct EvictionHint {
   BlockKey key;
-  // If `retain` is true, the node keeps the block until another hint. If false, it evicts the block
-  // first.
+  // If true, the node keeps the block until a later hint says otherwise. If false, the node evicts
+  // this block before others.
   bool retain = false;
   void fields(auto& c) { c(key)(retain); }
 };
 
 struct EvictionPlan {
   std::vector<EvictionHint> hints;  // Hints are listed oldest first.
-  // While the plan is inactive, the node evicts by LRU, and `horizon` and `oldest` are zero.
+  // If false, the node evicts by plain LRU, and the two ages below are zero.
   bool is_active = false;
-  Nanos horizon = 0;  // LRU would evict blocks at this age.
+  Nanos horizon = 0;  // Plain LRU would evict a block after it has been idle for this long.
   Nanos oldest = 0;   // This is the age of the oldest block that the master knows.
   void fields(auto& c) { c.list(hints, kHintsMax, 33)(is_active)(horizon)(oldest); }
   int64_t gain_ppm = 0;  // The gain is the plan's hit ratio minus LRU's (since wire version 4).

@@ -11,18 +11,19 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
-// This placeholder digest labels the summed counts of all namespaces that no longer exist.
+// The hit statistics of all namespaces that no longer exist are summed under this placeholder id.
 inline constexpr const char* kEndedSpaces = "ended";
 // A master buffers at most this many sampled keys or matches.
 inline constexpr uint32_t kSamplesMax = 1 << 17;
-// A recording buffers at most this many block ids between two polls.
+// While a tool records prefix matches, the server buffers at most this many block ids until the
+// tool fetches them.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
 // A list in Complaints names at most this many nodes.
 inline constexpr uint32_t kComplaintsMax = 4096;
 
-// Explain asks why a cached prefix ends where it does. A request to a master omits the keys before
-// the first missing one.
+// An `Explain` request asks why a prompt's first missing block is not cached. When the request goes
+// to a master, `keys` starts at that missing block.
 struct Explain {
   static constexpr Type kType = Type::kExplain;
   std::vector<BlockKey> keys;
@@ -36,10 +37,15 @@ struct Explained {
   // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
   uint32_t blocks = 0, on_disk = 0;
   Cause cause = Cause::kNotStored;  // The cause explains the first missing block.
-  uint32_t departed = 0;  // The store has seen about this many of the missing blocks before.
-  int64_t ago = -1;       // The cause occurred this many nanoseconds ago, or -1 if that is unknown.
+  // About this many of the missing blocks are known to the store from earlier, for example because
+  // it evicted them.
+  uint32_t departed = 0;
+  // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
+  // value is -1 if the time is unknown.
+  int64_t ago = -1;
   int64_t remembers = 0;  // The store's eviction records reach back this many nanoseconds.
-  // Some node is away. A client with a tenant token gets this flag instead of Cause::kNodeAway.
+  // If true, some node is down or was lost recently. A client with a tenant token gets only this
+  // general flag, and is not told whether that node held its block (Cause::kNodeAway).
   bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
@@ -49,8 +55,9 @@ struct Explained {
 // UnreadBlocks counts, by cause, the blocks that a match found but the client could not read.
 using UnreadBlocks = std::array<uint64_t, kNumUnread>;
 
-// Looked describes a lookup that counts as a prefix match in the hit statistics. If `chain` is
-// false, each key counts as a separate match.
+// This struct describes a lookup that the client wants added to the hit statistics. If `chain` is
+// true, the keys are a prompt's consecutive blocks and count as one prefix match. Otherwise each
+// key counts separately.
 struct Looked {
   std::vector<BlockKey> keys;
   uint32_t hits = 0;  // The first `hits` keys were found.
@@ -74,7 +81,7 @@ struct PromptTokens {
 // Complaints lists the nodes that clients have had trouble with, identified by their epochs.
 struct Complaints {
   std::vector<uint64_t> unreachable;
-  std::vector<uint64_t> blocking;  // Removals have failed at these nodes.
+  std::vector<uint64_t> blocking;  // Clients have failed to remove blocks from these nodes.
   uint64_t failed_removals = 0;
   void fields(auto& c) {
     c.list(unreachable, kComplaintsMax).list(blocking, kComplaintsMax)(failed_removals);
@@ -91,14 +98,17 @@ struct Complaints {
   }
   bool operator==(const Complaints&) const = default;
 };
-// ClientCounters reports the hits and misses that only the client can see, since its previous
-// report.
+// A client sends ClientCounters to report hits and misses that the server cannot observe. Each
+// message covers the time since the previous one.
 struct ClientCounters {
   static constexpr Type kType = Type::kClientCounters;
   std::vector<Looked> lookups;
-  UnreadBlocks unread{};  // The failed reads may belong to `lookups` or to earlier matches.
+  // These blocks were found but could not be read. The lookup that found them may have been counted
+  // before this message.
+  UnreadBlocks unread{};
   uint32_t block_tokens = 0;
-  // A client that makes no prefix matches reports its prompts here, for the adaptive policy.
+  // The adaptive eviction policy normally learns about prompts from prefix matches. A client that
+  // makes none reports its prompts here instead.
   std::vector<Prompt> prompts{};
   void fields(auto& c) {
     c.list(lookups, kCountedKeysMax, 10);
@@ -162,17 +172,21 @@ struct CurvePoint {
 struct LiveCurve {
   uint64_t dram_bytes = 0, ssd_bytes = 0;  // These are the store's current capacities.
   std::string policy;
-  std::vector<CurvePoint> points;  // The curve is empty until matched blocks have been stored.
-  uint64_t held_blocks = 0;        // The current capacity holds this many matched blocks.
-  uint64_t blocks = 0;             // This many blocks were requested during `window`.
+  // The curve is empty until some of the blocks that clients looked up have been stored.
+  std::vector<CurvePoint> points;
+  // At its current capacity, the store has room for this many blocks of the size that clients look
+  // up.
+  uint64_t held_blocks = 0;
+  uint64_t blocks = 0;  // This many blocks were requested during `window`.
   int64_t window = 0;
-  uint8_t shift = 0;           // The sample has one in 2^shift keys.
+  uint8_t shift = 0;           // The cache simulation samples one in 2^shift keys.
   uint32_t real_hits_ppm = 0;  // The store's actual hit ratio is measured over `window`.
   void fields(auto& c) {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
   }
-  // The active policy equals `policy`, but is "lru" while the adaptive policy gains nothing.
+  // This is the eviction policy in use right now. It differs from `policy` when the adaptive policy
+  // has fallen back to "lru" because it brings no gain.
   std::string active_policy{};
   int64_t gain_ppm = 0;  // The gain is the adaptive policy's hit ratio minus LRU's.
   void fields4(auto& c) { c(active_policy, 64)(gain_ppm); }

@@ -17,9 +17,11 @@ inline constexpr uint32_t kExtentsMax = 1 << 20;  // A block has at most this ma
 inline constexpr uint32_t kCountsMax = 256;       // A usage report has at most this many counters.
 // A put up to this size is sent as a single message.
 inline constexpr uint64_t kInlineBytesMax = 64 << 10;
-// A put up to this size may send its bytes without waiting for the reply to Reserve.
+// For a put up to this size, the client may send the data right after its Reserve request, without
+// waiting for the reply.
 inline constexpr uint64_t kUnaskedBytesMax = 4 << 20;
-// A pool is registered with UCX on at most kNicsMax NICs, in at most kPiecesMax pieces.
+// A node registers its memory pool for RDMA on at most kNicsMax NICs, split into at most kPiecesMax
+// memory regions.
 inline constexpr uint32_t kNicsMax = 64, kPiecesMax = 4096;
 inline constexpr uint8_t kNoNic = UINT8_MAX;  // This value leaves the choice of NIC to UCX.
 
@@ -39,13 +41,14 @@ struct OfLease {
 };
 using MakeView = OfLease<Type::kMakeView>;
 struct Ticket : OfLease<Type::kTicket> {
-  Id name{};  // If the ticket's name is zero, the node chooses one.
+  Id name{};  // The client may choose the ticket's id. If it sends zero, the node chooses one.
   void fields2(auto& c) { c(name); }
 };
 using List = Bare<Type::kList>;
 using Usage = Bare<Type::kUsage>;
 using Audit = Bare<Type::kAudit>;
-// Leave ends the session's grants, and all its leases except those of zero-copy views.
+// A `Leave` request releases the session's write reservations and read leases. Leases that back
+// zero-copy views stay open.
 using Leave = Bare<Type::kLeave>;
 using Left = Bare<Type::kLeft>;
 
@@ -77,9 +80,9 @@ struct Held {
   void fields(auto& c) { c.list(held, kBatchBlocksMax); }
 };
 
-// Watch asks for the tiers of `keys`, and for the namespace's keys whose tier has changed since the
-// session's last Watch (wire version 3). A node on a different host than the client reports no
-// blocks.
+// A `Watch` request asks which tier holds each of `keys`, and which blocks of the namespace have
+// changed tier since the previous request (wire version 3). Only a node on the client's own host
+// reports any blocks.
 struct Watch {
   static constexpr Type kType = Type::kWatch;
   std::vector<BlockKey> keys;
@@ -96,8 +99,9 @@ struct Watched {
   void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(resync)(number); }
 };
 
-// Reserve asks for the slots of a put. Put has the same fields, and also carries the blocks' bytes.
-// The client chooses the attempt id, so that it can abort a put whose reply was lost.
+// A `Reserve` request allocates space for the blocks of a put. A `Put` request has the same fields,
+// and also carries the data. The client chooses the `attempt` id, so that it can abort the put even
+// if the reply is lost.
 struct Reserve {
   static constexpr Type kType = Type::kReserve;
   Id attempt;
@@ -119,11 +123,13 @@ struct Reserve {
   void fields2(auto& c) { c(replicas); }
   // The session belongs to a prefill engine, whose blocks a decode engine is about to read.
   bool hands_over = false;
-  // The session's hash chains are only useful together, so they must be evicted by plain LRU.
+  // If true, this session's blocks are evicted by plain LRU. A client asks for that when a hit
+  // needs several sequences of blocks, such as one per KV group, which the adaptive policy would
+  // evict independently.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // The first `omitted` keys of the chain are not sent, because they belong to a registered prefix.
-  // `after` is the id of that prefix, as in Chain.
+  // If the client has registered the prompt's prefix with a `Chain` request, it does not resend
+  // those keys. The next two fields give the number of omitted keys and the id of the prefix.
   uint32_t omitted = 0;
   uint64_t after = 0;
   void fields4(auto& c) { c(omitted)(after); }
@@ -136,7 +142,8 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // The node may evict blocks without demoting them if the SSD cannot keep up.
+  // If true and the SSD cannot keep up, the node may make room by evicting blocks from DRAM without
+  // writing them to the SSD.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -144,16 +151,20 @@ struct ReserveMore {
 struct Slot {
   uint32_t slot = 0;
   uint64_t generation = 0;
-  Extents extents;  // Extents are sent only to a client that accesses the pool directly.
+  // The slot's byte ranges in the pool are sent only to clients that use shared memory or UCX.
+  Extents extents;
   void fields(auto& c) { c(slot)(generation).list(extents, kExtentsMax); }
 };
 struct Granted {
   static constexpr Type kType = Type::kGranted;
   Id attempt;
   std::vector<Status> statuses;
-  std::vector<Slot> slots;  // There is one slot per status, which is empty unless it was granted.
+  // There is one entry per block, as in `statuses`. The entry is empty if no space was reserved for
+  // that block.
+  std::vector<Slot> slots;
   bool parent_held = false;
-  bool more = false;  // More slots may become free if the client waits with ReserveMore.
+  // If true, more space may become free, and the client can wait for it by sending ReserveMore.
+  bool more = false;
   std::string message;
   void fields(auto& c) {
     c(attempt).list(statuses, kBatchBlocksMax).list(slots, kBatchBlocksMax, 16);
@@ -161,8 +172,8 @@ struct Granted {
   }
 };
 
-// Write fills reserved slots. Its payload is the byte range [first, first + bytes) of each item,
-// concatenated.
+// A `Write` request sends the data of reserved blocks. Its payload concatenates the byte range
+// [first, first + bytes) of each block listed in `items`.
 struct Write {
   static constexpr Type kType = Type::kWrite;
   Id attempt;
@@ -171,7 +182,7 @@ struct Write {
   uint64_t bytes = 0;  // The range is clipped to the end of each block.
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
   // The client sent this Write before it got the reply to its Reserve. The node discards the bytes
-  // of blocks that it has not granted.
+  // of any block for which it reserved no space.
   bool unasked = false;
   void fields3(auto& c) { c(unasked); }
 };
@@ -181,9 +192,9 @@ struct Written {
   void fields(auto& c) { c(status); }
 };
 
-// Reach sets up the UCX transport. The client sends its worker address and the UCX settings that
-// both sides must share. The node replies in Reached with its own address and remote key, or with
-// the reason for a refusal in `why`.
+// A `Reach` request sets up the UCX transport. The client sends its UCX worker address, and the UCX
+// settings on which both sides must agree. The node replies with its own worker address and remote
+// key, or with its reason for refusing.
 struct Reach {
   static constexpr Type kType = Type::kReach;
   std::string address;
@@ -210,18 +221,21 @@ struct Reached {
   std::string key;
   std::string why;
   void fields(auto& c) { c(address)(blocks)(key)(why); }
-  std::vector<Nic> nics{};  // If NICs are listed, they replace `address` and `key`.
+  // If this list is not empty, the client uses each NIC's own address and remote key, and ignores
+  // the `address` and `key` fields above.
+  std::vector<Nic> nics{};
   void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
-  // Since wire version 4, the pool has one remote key per `piece_bytes`, which replace the keys
-  // above. `pieces` has an entry per NIC, or a single one for `address`. It is empty while the node
-  // is still registering its pool, and the client then retries.
+  // Since wire version 4, the pool is registered for RDMA in regions of `piece_bytes`, each with
+  // its own remote key. `pieces` replaces the `key` fields above, and has one list of keys per NIC
+  // (a single list if `nics` is empty). While the node is still registering memory, `pieces` is
+  // empty and the client retries.
   uint64_t piece_bytes = 0;
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
-// Fetch is a Write without a payload: the node reads the bytes over UCX from the client's address
-// `source`. Since wire version 3, a Fetch without items is a probe, for which the node reads and
-// discards a few bytes.
+// A `Fetch` request is like a Write, but has no payload: the node reads the data over UCX from the
+// client's memory at `source`. Since wire version 3, a Fetch that lists no blocks just tests the
+// network path, by making the node read a few bytes.
 struct Fetch : Write {
   static constexpr Type kType = Type::kFetch;
   uint64_t source = 0;
@@ -235,8 +249,8 @@ struct Fetch : Write {
   std::string address{};  // The node reads from the client's UCX worker at this address.
   void fields3(auto& c) { c(nic)(address); }
 };
-// Fetched returns the checksum of every part that the node read. A client cannot compute them
-// itself if the NIC read the blocks directly from GPU memory.
+// The `Fetched` reply carries the checksums of the data that the node read. The client needs them
+// for its commit, because it cannot checksum blocks that the NIC read directly from GPU memory.
 struct Fetched {
   static constexpr Type kType = Type::kFetched;
   Status status = Status::kOk;
@@ -244,9 +258,9 @@ struct Fetched {
   void fields(auto& c) { c(status).list(checksums, kBodyBytesMax / sizeof(uint32_t)); }
 };
 
-// Commit makes the granted blocks before `end` readable, and aborts the rest with the status
-// `otherwise`. `parts` has the writer's checksums for each block, or an empty list if the block was
-// not granted.
+// A `Commit` request ends a put. Reserved blocks with an index below `end` become readable. The
+// rest are aborted, and get the status in the `otherwise` field. `parts` has a list of checksums
+// per block, which is empty if the block was not reserved.
 struct Commit {
   static constexpr Type kType = Type::kCommit;
   Id attempt;
@@ -278,15 +292,18 @@ struct Lookup {
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
   bool run = true;
-  bool view = false;  // The client asks for zero-copy view leases right away, if possible.
+  // If true, the client wants leases that allow zero-copy views, which saves a later MakeView
+  // request. The node may decline.
+  bool view = false;
   Nanos wait_ns = 0;  // The node may wait this long to promote blocks from the SSD.
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
   uint64_t reader = 0;  // A cluster client sends its host_id(), so the node can detect hot blocks.
   void fields2(auto& c) { c(reader); }
   bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // If the blocks on SSD exceed this size, the node defers them instead of promoting them. Zero
-  // means no limit, and prefix lookups (`run`) have none.
+  // If the requested blocks on SSD total more than this size, the node does not load them into DRAM
+  // yet, and the client must ask for them again. Zero means no limit. Prefix lookups ignore this
+  // field.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -316,7 +333,8 @@ struct Leased {
   bool view = false;
   std::vector<LeasedBlock> blocks;
   void fields(auto& c) { c(lease)(namespace_version)(view).list(blocks, kBatchBlocksMax, 1); }
-  // The node holds these items on SSD but has not promoted them, so the client asks for them again.
+  // The requested blocks at these indices are on SSD and were not loaded into DRAM, so the client
+  // must ask for them again.
   std::vector<uint32_t> deferred{};
   void fields5(auto& c) { c.list(deferred, kBatchBlocksMax); }
 };
@@ -332,11 +350,13 @@ struct Get {
   uint64_t reader = 0;  // A cluster client sends its host_id(), as in Lookup.
   void fields2(auto& c) { c(reader); }
   bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
-  // The client will send a Ping once it has the payload. The node can then send without copying,
-  // and keep the slots leased until that Ping.
+  // If true, the client will acknowledge the payload with a Ping. That lets the node send straight
+  // from its pool without a copy, because it knows when the memory may be reused.
   bool confirms = false;
   void fields3(auto& c) { c(hands_over)(confirms); }
-  uint64_t ssd_bytes_max = 0;  // Blocks on SSD are deferred if they exceed this size, as in Lookup.
+  // This field limits how many bytes the node loads from SSD for this request (see
+  // Lookup::ssd_bytes_max).
+  uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
 struct Read {
@@ -362,9 +382,9 @@ struct SentBlock {
     c(parts, kPartsMax);
   }
 };
-// Blocks is the reply to Get and Read. Its payload concatenates the requested bytes of the blocks
-// whose status is kOk. If a block exceeds the caller's buffer, there is no payload, and `too_small`
-// is the index of the entry that has the block's length.
+// `Blocks` is the reply to Get and Read. Its payload concatenates the data of all blocks whose
+// status is kOk. If a block does not fit the client's buffer, no payload is sent, and
+// blocks[too_small] gives the length needed.
 struct Blocks {
   static constexpr Type kType = Type::kBlocks;
   std::vector<SentBlock> blocks;
@@ -376,7 +396,7 @@ struct Blocks {
 struct Release {
   static constexpr Type kType = Type::kRelease;
   uint64_t lease = 0;
-  bool quiet = false;  // The node sends no reply to a quiet Release.
+  bool quiet = false;  // If true, the node sends no reply.
   void fields(auto& c) { c(lease)(quiet); }
 };
 struct Released {
@@ -407,7 +427,8 @@ struct Verified {
   std::vector<Status> statuses;
   void fields(auto& c) { c.list(statuses, kBatchBlocksMax); }
 };
-// Complain reports a checksum mismatch to the node, which then verifies the block itself.
+// With a `Complain` message, a client reports a checksum mismatch. The node then verifies its own
+// copy of the block.
 struct Complain {
   static constexpr Type kType = Type::kComplain;
   uint64_t lease = 0;
@@ -422,46 +443,56 @@ struct Apply {
   uint8_t operation = 0;  // The value is a KeyOperation.
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  uint8_t replicas = 1;  // A touch raises the blocks' replication factor to this value.
+  // A touch operation, which marks blocks as recently used, also raises their replication factor to
+  // this value.
+  uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
   bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // A pin or prefetch may wait this long for the SSD, but at least timing.server.ssd_promote.
+  // A pin or prefetch may wait this long for blocks to load from SSD. Smaller values are raised to
+  // timing.server.ssd_promote.
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   Nanos ttl_ns = 0;  // `ttl_ns` and `soft` describe a pin with a time limit (node/timed_pins.h).
   bool soft = false;
-  uint64_t owner = 0;  // The owner id identifies a client's timed pins across all its sessions.
+  // This id stays the same when a client reconnects, so that the client can still release or
+  // replace its time-limited pins.
+  uint64_t owner = 0;
   void fields5(auto& c) { c(ttl_ns)(soft)(owner); }
 };
 struct Applied {
   static constexpr Type kType = Type::kApplied;
   uint32_t count = 0;
-  // `lasts` is false if the SSD journal could not be written, so a restart may undo the operation.
+  // This flag is false if the SSD journal could not be written, so a restart may undo the
+  // operation.
   bool lasts = true;
   void fields(auto& c) { c(count)(lasts); }
-  // `results` has these bits for each key of a removal, an unpin or (since wire version 5) a
-  // session's pin. kWasKept means that the block had a persistent pin.
+  // `results` has one byte of these flags per key. kDone means that the operation took effect, and
+  // kWasKept that the block had a persistent pin. The node fills it for remove and unpin
+  // operations, and since wire version 5 for non-persistent pins.
   static constexpr uint8_t kDone = 1, kWasKept = 2;
   std::vector<uint8_t> results{};
-  uint64_t member_records = 0;  // The node last received this membership digest from its master.
+  // This is the latest hash of the cluster's membership that the node has received from its master.
+  uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
-// Clear drops a namespace's blocks by raising its version. A node goes to the next version if `to`
-// is zero, and otherwise to `to` if that is newer. A master treats `to` as a lower bound.
+// A `Clear` request drops a namespace's blocks by raising the namespace's version. The `to` field
+// is the new version, or zero for the next one. A node ignores a version that is not newer than its
+// own, and a master may choose a higher one.
 struct Clear {
   static constexpr Type kType = Type::kClear;
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // The node raises the namespace's upsert counter instead of its version
-  // (values/upsert_counter.h).
+  // If true, the request raises not the namespace's version but the counter by which a node detects
+  // that it has missed upserts (values/upsert_counter.h).
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };
 struct Cleared {
   static constexpr Type kType = Type::kCleared;
   uint32_t namespace_version = 0;
-  bool lasts = true;  // `lasts` is false if a restart may undo the clear.
+  // This flag is false if the clear was not persisted, so a restart may bring the blocks back.
+  bool lasts = true;
   void fields(auto& c) { c(namespace_version)(lasts); }
 };
 struct ListedBlock {

@@ -12,7 +12,7 @@
 namespace kvstore::wire {
 
 inline constexpr uint32_t kSessionsMax = 1 << 16;  // One reply lists at most this many sessions.
-// A master shares the match counts of at most this many namespaces.
+// A master sends other masters its hit counts for at most this many namespaces.
 inline constexpr uint32_t kMatchCountsMax = 1 << 16;
 inline constexpr uint32_t kRelayedMastersMax = 8;
 inline constexpr uint32_t kSlowNodesMax = 1 << 16;
@@ -36,7 +36,8 @@ struct MasterMatches {
   // A master picks this id at random when it starts. Zero means that the struct carries no counts.
   uint64_t master = 0;
   std::vector<MatchCount> counts;
-  std::vector<uint64_t> slow{};  // The master's clients found the nodes with these epochs slow.
+  // Clients have told this master that these nodes, identified by their epochs, are slow.
+  std::vector<uint64_t> slow{};
   std::vector<SpaceHitStats> hit_stats{};
   Samples samples{};  // Only samples taken since the previous message are included.
   void fields(auto& c) {

@@ -7,20 +7,22 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-// The path number kFirstNic + i refers to the RDMA NIC Reached::nics[i].
+// Network path numbers from this value up refer to RDMA NICs: kFirstNic + i is the node's NIC i, as
+// listed in the `Reached` reply.
 inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
 inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx" : "ucx:" + nic; }
 
-// Ping has no reply, because the TCP acknowledgement already shows that the path works. `path` is
-// an index into Welcome::paths. It names this connection's path, or a broken path if `failed` is
-// set.
+// A Ping tests a network path. It needs no reply, because the TCP acknowledgement shows that the
+// path works. `path` is an index into Welcome::paths, and normally names this connection's path.
+// With the `failed` flag, it reports a broken path instead.
 struct Ping {
   static constexpr Type kType = Type::kPing;
   uint8_t path = kNoPath;
   bool failed = false;
-  uint64_t heard = 0;  // The client has received this connection's replies up to this request.
+  // The client acknowledges all replies on this connection up to this request number.
+  uint64_t heard = 0;
   // The client reports its traffic on an RDMA NIC since the last Ping, because the node's CPU
   // cannot see one-sided reads.
   uint64_t sent_bytes = 0, received_bytes = 0;
@@ -49,17 +51,20 @@ struct Probed {
 struct Sever {
   static constexpr Type kType = Type::kSever;
   uint64_t connection = 0;
-  uint64_t heard = 0;  // The client received the severed connection's replies up to this request.
+  // This is the number of the last request whose reply the client received on the connection being
+  // closed.
+  uint64_t heard = 0;
   void fields(auto& c) { c(connection)(heard); }
 };
-// Severed is the reply to Sever, and is sent only after the other connection has been closed.
+// The node sends the `Severed` reply only after it has closed the connection named in the `Sever`
+// request.
 struct Severed {
   static constexpr Type kType = Type::kSevered;
-  // `served` is the last request that arrived complete on the closed connection, or UINT64_MAX if
-  // that is unknown.
+  // This is the number of the last request that the node fully received on the closed connection,
+  // or UINT64_MAX if unknown.
   uint64_t served = UINT64_MAX;
-  // If the request `served` was answered and is unsafe to repeat, its reply is included here.
-  // Otherwise reply_type is zero.
+  // If the closed connection's last request was answered and is unsafe to retry, the node repeats
+  // its reply here. Otherwise reply_type is zero.
   uint16_t reply_type = 0;
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }

@@ -18,8 +18,8 @@ std::string hashed(const std::string& text) {
   return {digest.begin(), digest.end()};
 }
 
-// Returns a namespace record's fields up to the tenant, indexed by field number. All are empty if
-// the record is malformed.
+// Parses a namespace record as far as its tenant field, and returns the values indexed by field
+// number. All are empty if the record is malformed.
 std::array<std::string_view, kTenantField + 1> fields_in(std::string_view record) {
   if (!record.starts_with(kRecordTag)) return {};
   record.remove_prefix(kRecordTag.size());
@@ -42,8 +42,8 @@ std::string tenant_token(const std::string& cluster_token, const std::string& te
                          uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  // Only generation 0 signs text that ends in a colon, so no two pairs of tenant and generation
-  // sign the same text.
+  // The signed text ends in a colon for generation 0, and in a digit for later generations. A
+  // crafted tenant name therefore cannot produce another tenant's signed text.
   const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
   for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};

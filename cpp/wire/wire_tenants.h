@@ -11,7 +11,8 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kTenantsMax = 1 << 16;  // At most this many tenants can have a quota.
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
-// Tools neither put nor get blocks, so they send this placeholder as their namespace record.
+// Admin tools access no blocks, so in the handshake they send this placeholder instead of a
+// namespace description.
 inline constexpr std::string_view kRecordOfTools = "look";
 
 // Derives a tenant's token from the cluster token. `generation` counts the tenant's revocations.
@@ -28,16 +29,17 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An adapter publishes digests of its engine's settings in a "facts" record (kvstore/demand.py).
-// Returns the digest of the namespace that such a record describes, or "" for any other record.
+// An engine connector publishes hashes of its settings in a special namespace record (see
+// facts_spec in kvstore/demand.py). Given such a record, returns the id of the namespace that the
+// engine stores its blocks in. Returns "" for any other record.
 std::string described_in(std::string_view record);
 
-// Returns the digest of the namespace that a Hello opens. A server cannot verify a digest that the
-// client supplies to hide its salt. With a tenant token, that digest is therefore hashed with the
-// tenant's name, so it cannot open another tenant's namespace.
+// Returns the id of the namespace that a Hello opens. A client with a secret salt supplies the id
+// itself, and the server cannot verify it. To keep a tenant from opening another tenant's namespace
+// that way, the supplied id is hashed together with the tenant's name.
 std::string digest_of(const Hello& hello);
 
-// Use counts payload bytes, summed over all replicas.
+// This struct counts payload bytes, summed over all replicas.
 struct Use {
   uint64_t dram = 0;
   uint64_t ssd = 0;
@@ -69,7 +71,8 @@ struct Quota {
   void fields(auto& c) { c(tenant)(most)(used); }
 };
 
-// Call carries a tool's JSON request to the master, and Called carries the JSON reply.
+// A `Call` request carries an admin tool's JSON command to the master, and the `Called` reply
+// carries the JSON result.
 struct Call {
   static constexpr Type kType = Type::kCall;
   std::string request;
