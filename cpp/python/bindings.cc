@@ -107,8 +107,9 @@ py::tuple to_python(const GetOutcome& outcome, const std::vector<BlockMemory>& b
                         py::bytes(bytes, outcome.bytes.size() * sizeof(uint64_t)));
 }
 
-// Runs `wait` without the GIL. An exception from a signal handler is saved until check(), because
-// it must not unwind through the core.
+// Runs the `wait` callback without the GIL. If a Python signal handler raises meanwhile, the
+// exception is saved for check() to rethrow, because exceptions must not unwind through the C++
+// core.
 void Interruptible::run_blocking(const std::function<void()>& wait) {
   try {
     without_gil_if(state_ == nullptr, wait);
@@ -157,8 +158,8 @@ void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes) {
 
 namespace {
 
-// OptionCoder visits the fields of NodeOptions. It records each default, and pops the caller's
-// value from `given`, so that only unknown options remain there.
+// OptionCoder fills NodeOptions from Python keyword arguments, and records each field's default. It
+// pops every option that it knows from the `given` dict, so any leftovers are unknown options.
 struct OptionCoder {
   template <class T>
   OptionCoder& operator()(const char* name, T& field) {
@@ -188,8 +189,9 @@ std::pair<int, int> write_manifest(Node& node) {
   return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
 }
 
-// Opens a node. `claim_pool` returns the file descriptors of a pool preserved for a warm restart.
-// It is called after the disks are opened, so a start that fails there does not consume the pool.
+// Opens a node. In a warm restart, the `claim_pool` callback takes over the previous process's
+// memory pool and returns its file descriptors. The disks are opened first, so that a disk error
+// leaves that pool available for the next attempt.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -218,7 +220,8 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     error = std::string("cannot start the pool's threads: ") + failed.what();
   }
   if (node == nullptr) raise_error("NotEnoughMemory", error);
-  // The deleter releases the GIL, because the node's threads are slow to stop and may need it.
+  // The node is destroyed with the GIL released, because its threads are slow to stop and may need
+  // the GIL themselves.
   Node* const memory = node.get();
   return {memory, [last = std::move(node)](Node*) mutable {
             without_gil_if(PyGILState_Check() != 0, [&] { last.reset(); });
@@ -293,19 +296,21 @@ void Store::close() {
 void Store::finish_close() {
   if (finished_.exchange(true)) return;
   // This wait is bounded: running calls have deadlines, background transfers have been cancelled,
-  // and both release their own slots.
+  // and each frees the pool space that it has reserved.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // If a signal interrupts the wait, a call that ends later finishes closing the store.
+      // If a signal such as Ctrl-C interrupts the wait, give up. The store then finishes closing
+      // when one of the running calls returns.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
     choice_->current().end();
     choice_.reset();
-    node_.reset();  // The pool is freed once the last store and the last view are gone.
+    // The memory pool is freed once no other store or zero-copy view refers to the node.
+    node_.reset();
   });
-  // Uncollected transfers keep this store alive. They are dropped last, because that may run Python
-  // finalizers.
+  // Transfers whose results were never collected hold a reference to this store. Dropping them may
+  // run Python finalizers, so it is done last.
   if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
 }
 

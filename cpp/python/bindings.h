@@ -23,16 +23,16 @@
 
 namespace kvstore {
 
-// Copies below this size keep the GIL. They take up to about 50 us, which is less than reacquiring
-// a contended GIL would cost.
+// The GIL is not released for memory copies below this size. Such a copy takes up to about 50 us,
+// which is less than reacquiring a contended GIL would cost.
 inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 
 // A blocked call lets Python's signal handlers run at this interval.
 inline constexpr Nanos kSignalPause = 100 * kMillisecond;
 
-// Reacquires the GIL. If the interpreter has shut down, it kills a daemon thread here by unwinding
-// its stack, which would abort the process in a noexcept frame. The thread therefore sleeps forever
-// instead, as it does in newer Python versions.
+// Reacquires the GIL. During interpreter shutdown, Python kills any daemon thread that asks for the
+// GIL by unwinding its stack. Unwinding through a noexcept function would abort the process, so the
+// thread sleeps forever instead, as it does in newer Python versions.
 inline void take_gil_back(PyThreadState* state) {
   try {
     PyEval_RestoreThread(state);
@@ -45,7 +45,7 @@ inline void take_gil_back(PyThreadState* state) {
 // from a handler, such as KeyboardInterrupt, ends the call.
 class Interruptible final : public Interrupt {
  public:
-  // Destructors cannot raise, so they pass `may` = false to disable interrupts.
+  // Passing false disables interrupts. Destructors do that, because they cannot raise exceptions.
   explicit Interruptible(bool may = true) : outer_(mine) { mine = may ? this : nullptr; }
   ~Interruptible() { mine = outer_; }
   Interruptible(const Interruptible&) = delete;
@@ -109,8 +109,8 @@ std::invoke_result_t<Work> without_gil_if(bool condition, Work&& work) {
   return *std::move(result);
 }
 
-// ForkAware is a deleter that leaks the object in a forked child. The object's threads do not exist
-// there, and its locks may never be released.
+// ForkAware is a deleter that deliberately leaks the object in a forked child. Destroying it could
+// hang, because the child lacks the object's threads and may have inherited locked mutexes.
 struct ForkAware {
   pid_t owner;
   template <class T>
@@ -156,8 +156,8 @@ std::vector<Address> to_addresses(const std::string& text);
 void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes);
 void check_fork(pid_t owner);
 
-// Lent marks the caller's memory as in use by one call. The constructor raises BufferBusy if that
-// conflicts with an unfinished transfer.
+// A `Lent` guard marks the caller's memory as in use by one call. The constructor raises BufferBusy
+// if that conflicts with an unfinished transfer.
 struct Lent : Loans::Loan {
   Lent(const TransportChoice& store, const Buffers& buffers, bool writable)
       : Loan(store.loans(), buffers.lent(), writable) {
@@ -207,8 +207,9 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Returns work(transport). Any call that may be the first to reach the server must use run(),
-    // because the server's first answer can change the transport.
+    // Calls `work` with the store's transport, and returns its result. Use run() for any request
+    // that may be the store's first: the first reply shows whether the server is a node or a
+    // master, and the store may then switch transports.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -216,7 +217,9 @@ class Store {
 
    private:
     Store& store_;
-    const Call* const outer_;  // This is the enclosing Call on this thread, on any store.
+    // When calls are nested on one thread, this points to the enclosing Call, which may belong to
+    // another store.
+    const Call* const outer_;
     const Interruptible interruptible_;
     static thread_local const Call* innermost_;
     friend class Store;
@@ -246,14 +249,16 @@ class Store {
                                       const std::vector<std::string>& texts, int64_t timeout_ns,
                                       const pybind11::object& owner, bool idle_timeout,
                                       const std::string& node);
-  using Strided = std::optional<std::array<uint64_t, 3>>;  // The values are (first, bytes, stride).
+  // A strided read selects bytes of a block by (offset, length, stride).
+  using Strided = std::optional<std::array<uint64_t, 3>>;
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,
                                       const pybind11::object& owner, const Strided& strided,
                                       bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
-  // GroupAsked holds the fields of a wire::Group, in order.
+  // This tuple describes one KV group of a prefix match. It has the fields of a wire::Group, in
+  // order.
   using GroupAsked = std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;
   std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
                                                const std::vector<GroupAsked>& groups, bool counted,
@@ -286,7 +291,8 @@ class Store {
   }
 
  private:
-  // Held keeps a transfer's buffers and Python object alive until its result is collected.
+  // A `Held` entry keeps a transfer's buffers and Python object alive until its result is
+  // collected.
   struct Held {
     std::shared_ptr<Transfer> transfer;
     std::shared_ptr<Buffers> buffers;

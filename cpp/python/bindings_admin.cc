@@ -23,7 +23,8 @@ auto ask_at(const std::string& servers, const std::string& token, int64_t timeou
   });
 }
 
-// Returns the status of each node, and the cluster's totals. A node describes only itself.
+// Returns the status of each node, and the cluster's totals. If the server is a node rather than a
+// master, only that node is listed.
 py::tuple nodes_at(const std::string& servers, const std::string& token, int64_t timeout_ns) {
   const auto [admin, answer] = ask_at(servers, token, timeout_ns, std::mem_fn(&AdminClient::nodes));
   py::list nodes;
@@ -144,8 +145,9 @@ class PythonUpsertIo final : public UpsertIo {
   Nanos now() override { return monotonic_now(); }
 
  private:
-  // Calls a Python method without any C++ object owning a reference. An exiting interpreter unwinds
-  // its daemon threads without the GIL, so a destructor must not touch Python objects.
+  // Calls a Python method using raw pointers instead of pybind11's owning wrappers. At exit, Python
+  // may unwind this thread's stack without the GIL, and a wrapper's destructor would then change a
+  // reference count unsafely.
   py::object call(const char* method, const auto&... arguments) {
     PyObject* const tuple = py::make_tuple(arguments...).release().ptr();
     PyObject* const result = PyObject_CallMethod(object_.ptr(), method, "N", tuple);

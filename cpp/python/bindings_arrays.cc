@@ -15,10 +15,11 @@ namespace kvstore {
 
 namespace {
 
-constexpr std::string_view kUntyped = "uint8";  // Raw bytes are accepted for any spec's dtype.
+// A uint8 array counts as raw bytes, so it is accepted whatever dtype the BlockSpec has.
+constexpr std::string_view kUntyped = "uint8";
 // NumPy sets NPY_ITEM_REFCOUNT on dtypes whose items are pointers to Python objects.
 constexpr uint64_t kNumpyItemRefcount = 0x01;
-// These NumPy type numbers are NPY_VOID and the first number that is not a built-in type.
+// These are NumPy type numbers: 20 is NPY_VOID, and types from 24 up are not built into NumPy.
 constexpr int kNumpyVoid = 20, kNumpyUserDef = 24;
 
 // DlTensor mirrors DLPack's stable DLTensor layout, which a "dltensor" capsule points to.
@@ -31,7 +32,7 @@ struct DlTensor {
   uint8_t bits;
   uint16_t lanes;
   int64_t* shape;
-  int64_t* strides;  // Strides are counted in items. Null means C order.
+  int64_t* strides;  // Strides are counted in array elements. Null means C order.
   uint64_t byte_offset;
 };
 enum : int { kDlCpu = 1, kDlCudaHost = 3 };  // These values are DLPack device types.
@@ -105,16 +106,16 @@ std::string dlpack_dtype_name(const DlTensor& tensor) {
   return "DLPack's type " + std::to_string(tensor.code);
 }
 
-// Converts a number of items to bytes. On overflow it returns INT64_MIN, which check_view()
-// rejects.
+// Converts a number of array elements to bytes. On overflow it returns INT64_MIN, which
+// check_view() rejects.
 int64_t in_bytes(int64_t items, uint64_t item_bytes) {
   int64_t bytes = 0;
   return __builtin_mul_overflow(items, static_cast<int64_t>(item_bytes), &bytes) ? INT64_MIN
                                                                                  : bytes;
 }
 
-// Sets the view's shape and byte strides. `strides` is in units of `unit_bytes`. Null means C
-// order, since ctypes omits strides even when they are requested.
+// Sets the view's shape and byte strides. `strides` is in units of `unit_bytes`. A null `strides`,
+// which ctypes arrays always give, means a C-contiguous array.
 void set_axes(ArrayView* view, const int64_t* shape, const int64_t* strides, uint64_t unit_bytes) {
   auto c_stride = static_cast<int64_t>(view->item_bytes);
   for (size_t axis = view->dims; axis-- > 0;) {
@@ -173,8 +174,8 @@ bool Exports::hold_buffer(py::handle object, int flags) {
 }
 
 void Exports::release() {
-  // The members are emptied first, because dropping an object may run Python code that reenters
-  // release().
+  // Both lists are moved into locals first, because dropping an object may run Python code that
+  // calls release() again.
   const auto objects = std::exchange(objects_, {});
   auto buffers = std::exchange(buffers_, {});
   for (Py_buffer& buffer : buffers) PyBuffer_Release(&buffer);
@@ -486,7 +487,7 @@ void ArrayReader::read_dlpack(py::handle object, const Place& place, ArrayView* 
   view->item_bytes = item_bits / 8;
   view->dims = static_cast<size_t>(tensor->dims);
   set_axes(view, tensor->shape, tensor->strides, view->item_bytes);
-  // The capsule is never marked as consumed, so its own destructor releases the memory.
+  // We never mark the DLPack capsule as consumed, so the capsule's destructor releases the tensor.
   exports_->hold(capsule);
 }
 

@@ -44,12 +44,13 @@ struct TensorNames;
 struct Place {
   std::optional<size_t> block = {};
   std::optional<size_t> piece = {};
-  std::optional<size_t> layer = {};  // In a layer of a paged cache, piece 0 is K and piece 1 is V.
+  // `layer` is set for the arrays of a paged KV cache. `piece` is then 0 for K and 1 for V.
+  std::optional<size_t> layer = {};
 };
 
-// Exports keeps Python objects alive while their memory is in use. Buffers are held by an export,
-// which also prevents resizing. Arrays and tensors are held by a plain reference, which is much
-// cheaper, and enough for NumPy to refuse a resize.
+// An Exports object keeps Python objects alive while their memory is in use. For a generic buffer
+// it holds a Py_buffer, which also prevents resizing. For an array or tensor it holds a plain
+// reference, which is much cheaper and already makes NumPy refuse a resize.
 class Exports {
  public:
   Exports() = default;
@@ -107,8 +108,9 @@ class ArrayReader {
   pybind11::object last_type_;
   Reader last_reader_ = nullptr;
   pybind11::object last_dtype_;
-  std::unique_ptr<TensorNames> tensor_names_;  // The names are created for the first tensor.
-  std::optional<bool> side_;                   // The value is true if the first array was on a GPU.
+  // The interned attribute names are created lazily, when the first torch tensor is read.
+  std::unique_ptr<TensorNames> tensor_names_;
+  std::optional<bool> side_;  // The value is true if the first array was on a GPU.
   DeviceArrays on_device_;
 };
 

@@ -38,7 +38,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    // An embedded store runs a match inline: its few microseconds cost less than a thread handoff.
+    // An in-process store runs a prefix match on the calling thread, because the match takes only a
+    // few microseconds, less than handing it to a worker.
     transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
@@ -70,7 +71,7 @@ std::vector<Store::Held> Store::take_back_abandoned() {
   std::erase_if(abandoned_, [&](uint64_t id) {
     const auto at = lent_.find(id);
     if (at != lent_.end() && !at->second.transfer->done.load()) return false;
-    // Waiting collects the transfer, so that drain() does not return it.
+    // wait() marks the finished transfer as collected, so that drain() does not return it.
     if (at != lent_.end()) transfers_->wait(*at->second.transfer, 0);
     gone.push_back(take_back(id));
     return true;
@@ -196,7 +197,9 @@ py::list Store::drain() {
 }
 
 bool Store::wait(const std::shared_ptr<Transfer>& transfer, int64_t timeout_ns) {
-  check_fork(pid_);  // No Call is taken here, because results must remain available after close().
+  // This function skips the usual check that the store is open, because a transfer's result must
+  // remain available after close().
+  check_fork(pid_);
   const Nanos deadline = deadline_after(timeout_ns);
   const bool done = transfer->done.load() ? transfers_->wait(*transfer, deadline)
                                           : wait_in_slices(deadline, [&](Nanos until) {

@@ -96,7 +96,8 @@ void bind_device(py::module_& m) {
     std::string error;
     const auto device = Device::open(number, &error);
     if (device == nullptr || !device->prepare(&error)) raise_error("DeviceFailed", error);
-    take_notices();  // The notices are discarded, because the caller reports the result itself.
+    // Discard the GPU self-test's log messages, because the caller reports the result itself.
+    take_notices();
     py::dict whys;
     whys["kernel"] = device->paths().why_staged;
     whys["batches"] = device->paths().why_unbatched;

@@ -24,8 +24,8 @@ class DeviceArrays {
 
  private:
   const Device* device_ = nullptr;
-  // These arrays are asked for their CUDA streams. Torch tensors share one, so only the first is
-  // kept.
+  // record_event() looks up the CUDA stream of each of these arrays. All torch tensors use the same
+  // current stream, so only the first tensor is listed.
   std::vector<pybind11::object> arrays_;
 };
 

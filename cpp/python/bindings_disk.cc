@@ -1,5 +1,5 @@
-// These bindings connect the SSD tier to its journal (kvstore/journal.py). They hand out the
-// changes to write, and restore the tier from the journal at startup.
+// These bindings connect the SSD tier to its journal (kvstore/journal.py). Python uses them to
+// fetch the changes that it must write to the journal, and to restore the tier at startup.
 #include <pybind11/stl.h>
 
 #include <map>
@@ -59,9 +59,9 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// Starts restoring the SSD tier, and returns (outcome, journal, step) for each disk. `journal` is
-// the index of the journal that lists the disk's regions, or None. Regions must be restored in
-// aligned groups of `step`.
+// Starts restoring the SSD tier after a restart. Returns a tuple for each disk: the outcome, the
+// index of the journal that describes the disk (or None), and a group size. The caller must restore
+// the disk's regions in aligned groups of that size.
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size())
     raise_error("InvalidArgument", "give one table per disk");

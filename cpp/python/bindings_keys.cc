@@ -72,7 +72,9 @@ py::bytes chain_keys_of(const py::bytes& parent, const py::buffer& tokens, size_
   if (block_tokens == 0) raise_error("InvalidArgument", "block_tokens is 0");
   const size_t count = row.size() / block_tokens;
 
-  py::tuple held;  // The tuple keeps the extra keys alive even if another thread changes the list.
+  // Copying the `extra` list into a tuple keeps its elements alive even if another thread changes
+  // the list.
+  py::tuple held;
   std::vector<std::string_view> more;
   size_t bytes = count * (block_tokens * sizeof(uint32_t) + 64);
   if (extra) {
@@ -188,7 +190,8 @@ py::bytes pack(const py::object& list) {
     if (PyLong_CheckExact(item)) {
       row.push_back(item_of<Item>(row.size(), item));
     } else {
-      // __index__ may modify the list, so the item is kept alive and the loop rereads the size.
+      // An element's __index__ method can run Python code that modifies the list. We therefore hold
+      // a reference to the element, and reread the list's size in every iteration.
       const auto held = py::reinterpret_borrow<py::object>(item);
       row.push_back(item_of<Item>(row.size(), held.ptr()));
     }

@@ -32,8 +32,9 @@ BlockKey key_in(std::string_view bytes) {
   return keys_in(bytes).front();
 }
 
-// Applies a node's report for one stripe. Returns 0 on success, 1 if the node is unknown, or 2 if
-// the node must first resync the whole stripe.
+// Updates the master's index from a node's report on one stripe (partition) of its block table.
+// Returns 0 on success, 1 if the node is unknown, or 2 if the node must first resend the whole
+// stripe.
 int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
               std::string_view held) {
   if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)

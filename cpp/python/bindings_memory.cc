@@ -18,7 +18,8 @@ namespace {
 
 bool is_integer(py::handle object) {
   if (PyLong_Check(object.ptr())) return !PyBool_Check(object.ptr());
-  // Arrays also have an __index__, but only NumPy's integer scalars should pass.
+  // Checking for __index__ is not enough to recognise a NumPy integer, because arrays have that
+  // method too.
   return PyIndex_Check(object.ptr()) != 0 && !py::isinstance<py::array>(object) &&
          py::isinstance(object, py::module_::import("numpy").attr("integer"));
 }
@@ -106,7 +107,8 @@ bool BlockReader::read_array(py::handle object) {
     }
   }
   if (!rules_.writable) return false;
-  // Treating all blocks as one strided run makes the overlap check independent of their number.
+  // Check the whole array for overlap at once, so that the cost does not grow with the number of
+  // blocks.
   const BlockMemory whole(0, std::make_shared<const BlockMemory::Runs>(BlockMemory::Runs{
                                  make_run(view_.data, view_.item_bytes, shape, strides)}));
   return any_overlap({&whole, 1});

@@ -32,8 +32,8 @@ class Buffers {
   // (pointer, length) tuple. Raises InvalidArgument, SpecMismatch or BlockTooLarge, and then holds
   // nothing.
   Buffers(pybind11::handle blocks, const BufferRules& rules);
-  // Wraps pages of an engine's KV cache, which `owner` keeps alive. `marks` has one byte of each
-  // page, for lent().
+  // Wraps pages of an engine's KV cache, which `owner` keeps alive. `marks` points to one byte in
+  // each page, which is enough to detect two calls that use the same page.
   Buffers(std::vector<BlockMemory> blocks, std::vector<BlockMemory> marks,
           std::unique_ptr<DeviceUse> device, pybind11::object owner);
   Buffers(const Buffers&) = delete;

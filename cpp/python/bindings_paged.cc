@@ -18,7 +18,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Raises InvalidArgument if a page number is out of range, or is repeated although `once` is set.
+// Raises InvalidArgument if a page number is out of range. If the `once` flag is set, duplicate
+// page numbers are rejected too.
 void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once) {
   const auto numbers = pages.unchecked<1>();
   std::vector<bool> seen(once ? num_pages : 0);
@@ -35,12 +36,13 @@ void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once)
   }
 }
 
-// Pages describes an engine's KV cache. All pages share one layout, offset by the page number times
-// the page stride. Pages keeps the arrays alive, and each Buffers made from it keeps Pages alive.
+// A Pages object describes an engine's paged KV cache. Page n has the same layout as page 0,
+// shifted by n times the page stride. The object keeps the engine's arrays alive, and is itself
+// kept alive by every Buffers object made from it.
 class Pages {
  public:
-  // Each layer lists its arrays in the order of a block's bytes. Every array must have the same
-  // number of pages on axis 0.
+  // `layers` lists each layer's arrays, in the order in which their bytes are stored in a block.
+  // Every array must have the same number of pages on axis 0.
   Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_bytes,
         const std::optional<std::string>& dtype_name);
 
@@ -52,8 +54,8 @@ class Pages {
   // Returns the Buffers for these page numbers. REQUIRES: `self` is the Python wrapper of a Pages.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                           bool writable, bool ordered);
-  // Copies all pages to or from pinned memory at `flat`, without a store or checksums. `kvstore
-  // doctor` uses this to separate the GPU's share of a transfer's time from the CPU's.
+  // Copies all pages to or from the pinned host buffer at address `flat`, bypassing the store and
+  // its checksums. `kvstore doctor` uses this to time the GPU copy alone, without the CPU's work.
   void move_unchecked(uintptr_t flat, bool to_gpu) const;
 
  private:
@@ -63,8 +65,9 @@ class Pages {
   Exports exports_;
   DeviceArrays on_device_;
   size_t num_pages_ = 0;
-  uint64_t page_stride_ = 0;  // The stride is in bytes, and a negative stride wraps around.
-  uintptr_t mark_ = 0;        // This is the address of the first byte of page 0.
+  // Consecutive pages are this many bytes apart. A negative stride is stored in two's complement.
+  uint64_t page_stride_ = 0;
+  uintptr_t mark_ = 0;  // This is the address of the first byte of page 0.
   std::shared_ptr<BlockMemory::Runs> runs_ = std::make_shared<BlockMemory::Runs>();
   BlockMemory first_page_;
 };
@@ -88,7 +91,8 @@ Pages::Pages(const std::vector<std::vector<py::object>>& layers, uint64_t block_
     raise_error("SpecMismatch", "a page of all layers has " + std::to_string(first.bytes()) +
                                     " bytes, the spec's block has " + std::to_string(block_bytes));
   }
-  // Checking the first two pages and the last one catches a repeated layer or a wrong stride.
+  // Only the first two pages and the last are checked for overlap. That is enough to catch a wrong
+  // stride, or a layer that was passed twice.
   std::vector<BlockMemory> some{first};
   if (num_pages_ > 1) some.push_back(page(1));
   if (num_pages_ > 2) some.push_back(page(num_pages_ - 1));

@@ -72,7 +72,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   return std::make_shared<Store>(std::move(store));
 }
 
-// Serving holds the service that a server runs, and the RDMA NICs through which clients read it.
+// This struct holds the service that a server runs, and the RDMA NICs through which clients read
+// the node's memory.
 struct Serving {
   OpenService open;
   size_t disks = 0;

@@ -12,8 +12,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// ViewHold keeps a lease open for zero-copy views. The lease ends once the hit has been closed and
-// the last exported buffer has been released.
+// ViewHold keeps a lease open for zero-copy views. The lease ends once the Python `Hit` object has
+// been closed and its last memoryview has been released.
 struct ViewHold {
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
@@ -113,7 +113,8 @@ class Leases {
 
   std::vector<uint64_t> lengths() const { return lengths_; }
 
-  // Copies the leased blocks from `first` on into `buffers`. `count` limits how many are filled.
+  // Copies leased blocks into `buffers`, starting at block index `first`. If `count` is given, at
+  // most that many blocks are copied.
   py::tuple read(size_t first, const Buffers& buffers, uint64_t range_first, uint64_t range_bytes,
                  int64_t timeout_ns, std::optional<size_t> count) {
     const Store::Call call(*store_);
@@ -176,7 +177,8 @@ class Leases {
                         " in all; use read(), close other views, or open with a larger "
                         "view_fraction");
       }
-      open_batch();  // Check again, because another thread may have closed the hit meanwhile.
+      // Check again that the lease is open, because another thread may have released it meanwhile.
+      open_batch();
       hold_ = std::make_shared<ViewHold>(ViewHold{{call.choice(), &maker_}, batch, store_->pid()});
     }
     py::list blocks;
@@ -218,15 +220,16 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
-    batch_.reset();  // Keeping the batch would keep a dead node's pool mapped.
+    // The lease batch keeps the node's memory mapped even after the node dies, so drop it now.
+    batch_.reset();
     return held_;
   }
 
   size_t num_exported() const { return hold_ == nullptr ? 0 : hold_->exports; }
 
  private:
-  // Returns a shared reference to the batch, because another thread may release the lease during a
-  // call.
+  // Returns the leased blocks as a shared_ptr, which keeps them valid even if another thread calls
+  // release() meanwhile.
   std::shared_ptr<LeaseBatch> open_batch() const {
     if (released_) raise_error("StoreClosed", "the lease was given back; match again");
     return batch_;
@@ -238,8 +241,8 @@ class Leases {
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // release() resets this pointer.
   std::vector<uint64_t> lengths_;
-  // These flags mark the blocks whose failed read must be counted in the hit statistics
-  // (ReadCounts).
+  // There is one flag per block. If a flagged block cannot be read, the failure is counted in the
+  // hit statistics (see ReadCounts).
   std::vector<bool> awaited_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
@@ -329,8 +332,9 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Returns new leases or grants together with the transport that made them. Only that transport can
-// end them, and the store may switch to another when a master first answers.
+// Acquires read leases or write reservations, and returns them with the transport that was used.
+// They must be released through that same transport, even if the store later switches transports on
+// learning that its server is a master.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
@@ -369,7 +373,8 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const auto opened =
       open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
   Transport& transport = *opened.first;
-  // Grants is created before the wait, so that its destructor aborts the put if the wait raises.
+  // reserve_more() below may be interrupted while it waits for space. The Grants object is created
+  // first, so that its destructor then aborts the put.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
   without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });
