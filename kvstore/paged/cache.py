@@ -106,9 +106,9 @@ class PageTransfers:
         self._transfers = transfers
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        # `_under_way` keeps each tagged transfer until `drain` reports it; `_lock` guards it.
+        # This list holds background transfers until `drain` reports them. `_lock` guards it.
         self._under_way: list[_UnderWay] = []
-        # `_lock` guards `_layer_wise`, whose weak keys let an abandoned save be freed and aborted.
+        # Weak keys let garbage collection abort an abandoned save. `_lock` guards this dict.
         self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
         # Each executor starts its thread on first use, and the thread ends with this cache.
         self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
@@ -276,7 +276,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Engines call `drain` every step, so mark the engine busy to throttle background pinning.
+        # Signal that the engine is busy, so that background page-locking of the pool slows down.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -308,20 +308,20 @@ class PageTransfers:
 
     def fence(self, pages: Any = None) -> None:
         """Waits until no background transfer uses `pages`, or any page if None. The engine must
-        call this before overwriting pages. The transfers' timeouts bound the wait. A fenced save
-        moves to the front of the queue, and no longer yields to loads.
+        call this before overwriting pages. The transfers' timeouts bound the wait. Any save that
+        this call waits for moves to the front of the queue, and stops giving priority to loads.
         """
         _core.note_engine_work()
         under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        # Prioritize all fenced transfers before waiting, so that no other save runs between them.
+        # Move all these transfers to the front of the queue first, so no other save delays them.
         for one in under_way:
             if isinstance(one.transfer, Transfer):
                 one.transfer._transfers.native.hurry(one.transfer._native)
         for one in under_way:
-            assert one.transfer is not None  # An entry without a transfer is never running.
+            assert one.transfer is not None  # `_running` returns only entries that have a transfer.
             with contextlib.suppress(Exception):  # `drain` reports a failed transfer later.
                 one.transfer.wait()
 
@@ -348,9 +348,9 @@ class PageTransfers:
 def _check_free(
     tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
 ) -> None:
-    """Raises BufferBusy if `pages` overlap with another transfer and either of the two is a load.
-    Loads with the same tag may overlap, because KV groups that share a page table use the same page
-    numbers.
+    """Raises BufferBusy if another transfer is using any of `pages`, unless both transfers are
+    saves. Loads with the same tag may also overlap, because KV groups that share a page table use
+    the same page numbers.
     """
     for other in others:
         together = tag is not None and (other.loads, other.tag) == (loads, tag)
@@ -537,8 +537,8 @@ class PagedCache(PageTransfers):
 def storable(
     chain: npt.NDArray[np.uint8], pages: npt.NDArray[np.int64]
 ) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
-    """Truncates a save's keys and pages to the longest chain that a store accepts. `pages` hold the
-    blocks of the last `len(pages)` keys.
+    """Truncates a save's keys and pages to the maximum number of blocks per prompt. `pages` hold
+    the blocks of the last `len(pages)` keys.
     """
     beyond = max(0, len(chain) - _core.BATCH_BLOCKS_MAX)
     return chain[: len(chain) - beyond], pages[: max(0, len(pages) - beyond)]
@@ -600,7 +600,7 @@ def _check_shapes(spec: BlockSpec, layer: int, arrays: Sequence[Any]) -> None:
         raise InvalidArgument(f"layer {layer} has {len(arrays)} arrays; pass one, or a pair (K, V)")
     for array in arrays:
         shape = tuple(getattr(array, "shape", ()))
-        # An extra axis means that each page is split into several attention kernel blocks.
+        # An extra axis means that the attention kernel splits each page into smaller blocks.
         if len(shape) == len(expected) + 2:
             shape = (*shape[:-3], shape[-3] * shape[-2], shape[-1])
         in_bytes = (*expected[:-1], expected[-1] * DTYPE_BYTES[spec.dtype])

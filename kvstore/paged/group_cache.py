@@ -36,16 +36,19 @@ _Put = tuple[int, Numbers, npt.NDArray[np.uint8]]
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """Describes which bytes of a stored shard this rank loads, and where it puts them."""
+    """Describes one read of a load: which writer rank's data to read, which bytes of it, and the
+    destination memory.
+    """
 
-    rank: int  # This tensor-parallel rank stored the shard.
-    pages: _core.Pages  # The shard's KV heads are loaded into this memory.
-    # `strided` selects bytes of the shard by (offset, length, stride); None reads all of it.
+    rank: int  # This tensor-parallel rank of the writing engine stored the data.
+    pages: _core.Pages  # The KV heads are loaded into this memory.
+    # A partial read of the stored block is given as (offset, length, stride); None reads it all.
     strided: tuple[int, int, int] | None
 
 
 class _GroupPages:
-    """One KV group's memory on this rank, and the mapping from stored shards into that memory.
+    """One KV group's memory on this rank. The class also works out which stored bytes to load into
+    that memory.
 
     The rank holds either all layers of the group or a contiguous range of them. A block stores its
     layers in order, so such a range is one byte range of the block.
@@ -54,7 +57,7 @@ class _GroupPages:
     def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
         group, rank, size = keys.groups[number], keys.spec.rank, keys.spec.world_size
         self._rank, self._size, self._part_bytes = rank, size, keys.spec.parts.part_bytes
-        # `_before` and `_after` count the group's layers on either side of this rank's range.
+        # These fields count the KV group's layers before and after the ones that this rank holds.
         self._before = self._after = 0
         if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
             held = _held_run(group, layers)
@@ -79,8 +82,9 @@ class _GroupPages:
         return not (self._before or self._after)
 
     def _layer_range(self, writers: int) -> tuple[int, int, int] | None:
-        """Returns (offset, length, shard size) of this rank's layers within a shard stored at
-        tensor-parallel size `writers`. Returns None if this rank holds all layers.
+        """Returns where this rank's layers lie in a stored block, as (offset, length, block size).
+        `writers` is the tensor-parallel size of the engine that stored the block. Returns None if
+        this rank holds all layers.
         """
         if self.whole:
             return None
@@ -110,7 +114,8 @@ class _GroupPages:
                 f"only be read by as many ranks as stored them ({self._size})"
             )
         theirs = self._group.block_spec(writers).heads_per_rank
-        copies = max(1, writers // heads)  # This many of the writing ranks hold each KV head.
+        # If the writer had more ranks than KV heads, this many ranks held each head.
+        copies = max(1, writers // heads)
         begin = self._rank * heads // self._size
         end = begin + self._form.heads_per_rank
         for shard in range(begin // theirs, (end - 1) // theirs + 1):
@@ -129,7 +134,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # A strided read cannot stop before the block ends, so read each layer's K and V alone.
+            # One strided read would run past our last layer, so read each K and V separately.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -174,9 +179,9 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            # Use LRU, since the adaptive policy cannot follow a prefix across two namespaces.
+            # Use LRU, since adaptive eviction cannot track a prompt stored in two namespaces.
             beside._native.evict_by_lru()
-        # Before wire version 4, the adaptive policy cannot keep a prompt's KV groups together.
+        # Use LRU on old nodes, whose adaptive policy would evict a prompt's KV groups separately.
         if len(keys.groups) > 1:
             native.evict_by_lru(before_wire=4)
         if not isinstance(layers, Mapping):
@@ -202,9 +207,9 @@ class GroupCache(PageTransfers):
         """Stores the spans' pages, and returns the number of blocks that this worker saves. `keys`
         must cover the request from its first block.
 
-        Only the blocks needed for a hit at the end of the save are marked as used. If several ranks
-        hold the same latents or KV head, only the first rank stores them. `node` and the errors
-        InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
+        Earlier blocks are marked as recently used only if a hit on the whole saved prefix needs
+        them. If several ranks hold the same latents or KV head, only the first rank stores them.
+        `node` and the errors InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
         puts = self._puts(chain, spans)
@@ -236,7 +241,8 @@ class GroupCache(PageTransfers):
                 bands, named = self._held[group].bands, (row, version, list[str | bytes]())
                 save = self._start_layer_save(tag, numbers, bands, named, timeout, node)
                 saves.append((group, save))
-        except BaseException:  # The caller never receives the started saves, so abort them.
+        except BaseException:
+            # After an error the caller cannot finish the saves already started, so abort them.
             for _, save in saves:
                 save.abort()
             raise
@@ -255,11 +261,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # A repeated prompt recomputes its last token, so its hit ends one block earlier.
+            # Engines recompute a prompt's last token, so also keep the window for a shorter hit.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # The keys are reversed so that blocks farthest from the window are evicted first.
+                # A put's last keys are evicted first, so list the prompt's earliest blocks last.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])

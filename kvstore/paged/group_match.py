@@ -35,7 +35,7 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-# Window and state lookups are limited to about this many keys, which take a node about 1 ms.
+# A match looks up at most about this many sliding-window or recurrent-state keys, taking 1 ms.
 _SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
@@ -56,14 +56,14 @@ class GroupMatch:
         self, keys: GroupKeys, writers: list[npt.NDArray[np.uint16]], answered: bool
     ) -> None:
         self._keys = keys
-        # `_writers[group][block]` is a TP size at which all shards are cached, or 0 on a miss.
+        # `_writers[group][block]` is the TP size at which the block is cached, or 0 on a miss.
         self._writers = writers
         self.answered = answered
         self.disk_tokens = 0
 
     def writers(self, group: int) -> npt.NDArray[np.uint16]:
-        """Returns, for each block of the group, a tensor-parallel size at which all of the block's
-        shards are cached, or 0 if there is none.
+        """Returns, for each block of the KV group, the tensor-parallel size at which it is stored.
+        The entry is 0 unless the data of all ranks is cached.
         """
         return self._writers[group]
 
@@ -128,8 +128,8 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """Returns the primary group's pages for the tokens from `computed` up to `tokens`. Hit
-        statistics count only that group's blocks.
+        """Returns the pages that hold the token range [computed, tokens) in the primary KV group,
+        which is the only group that the hit statistics count.
         """
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
@@ -152,7 +152,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # The full world size is searched too, since releases up to 0.4.0 stored duplicate shards.
+        # Also try our own TP size, as releases up to 0.4.0 stored shared KV heads once per rank.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
@@ -166,7 +166,8 @@ class GroupMatcher:
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a background match. Keys beyond the maximum chain length count as missing.
+        """Starts a background match. Keys beyond the maximum number of blocks per prompt count as
+        missing.
 
         If `counts_hit` is set, the result of `longest` goes into the hit statistics. Otherwise the
         caller must pass the actual hit length to `count_hit`.
@@ -177,9 +178,9 @@ class GroupMatcher:
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
             """Sends a second request if the first may have overlooked blocks, or returns None.
 
-            The server searches the other groups only at the TP sizes that it found in the primary
-            group, but groups with different head counts can be stored at different sizes. Listing
-            just one size for the primary group turns that shortcut off.
+            The server assumes that all KV groups were stored at the same TP size as the primary
+            group, which can be wrong if their head counts differ. The second request lists only one
+            size for the primary group, which makes the server try every size for the others.
             """
             if not self._lacks_sizes(match):
                 return None
@@ -234,8 +235,9 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Returns whether a second request at other TP sizes could find more blocks. The signs are
-        a group without any blocks, or primary-group blocks beyond the end of the hit.
+        """Returns whether a second request at other TP sizes could find more blocks. That may be so
+        if some KV group had no hits at all, or if the primary KV group matched a longer prefix than
+        the others.
         """
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
@@ -244,9 +246,9 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """Returns how many trailing blocks of the chain a hit needs in group `number`, or 0 for
-        all. The count includes a margin, because a repeated prompt recomputes its last token and so
-        hits slightly earlier.
+        """Returns how many blocks at the end of a prefix must be cached for a hit in this KV group,
+        or 0 if all must be. The count includes a margin, because an engine always recomputes a
+        prompt's last token, which moves the attention window back.
         """
         group, keys = self._keys.groups[number], self._keys
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
@@ -260,8 +262,8 @@ class GroupMatcher:
             self._count_incomplete(match, tokens)
 
     def count(self, chain: KeyArray, match: GroupMatch) -> None:
-        """Adds a match to the hit statistics. Use this when the server cannot infer the hit length
-        from the primary group's cached prefix.
+        """Adds a match to the hit statistics from the client side. This is needed when the server
+        cannot work out the hit length itself, as for a model without full-attention layers.
         """
         if not match.answered:
             return
@@ -284,8 +286,9 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """Returns how far to search each group, in blocks counted back from the end of the primary
-        group's cached prefix. Zero means the whole chain.
+        """Returns a search limit for each KV group, to keep lookups of long prompts cheap. A limit
+        of n searches only the last n blocks of the cached full-attention prefix, and 0 searches the
+        whole prompt.
         """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]

@@ -48,7 +48,8 @@ _GROUP_TAG: Final = b"kvstore.group.v1"
 
 @dataclass(frozen=True, slots=True)
 class KVGroup:
-    """A set of layers with one kind of KV and one page table. Each pipeline stage has its own.
+    """A set of layers with one kind of KV and one page table. Each pipeline stage has its own
+    groups.
 
     kind: "full" attention, "latent" (MLA), sliding "window", "chunk" attention, or recurrent
         "state". Latent KV is the same on all ranks, and is stored once.
@@ -218,8 +219,8 @@ class Span:
 
 
 class GroupKeys:
-    """Derives each KV group's block keys from a request's key chain. A plain BlockSpec is treated
-    as a single full-attention group.
+    """Derives each KV group's block keys from the prompt's block hashes. A plain BlockSpec is
+    treated as a single full-attention group.
     """
 
     def __init__(self, spec: BlockSpec) -> None:
@@ -227,30 +228,34 @@ class GroupKeys:
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
         # A hit must end on a block boundary in every group, so its length is a multiple of `unit`.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # The primary group uses the unmodified keys, so the conductor's prefix match finds it.
+        # The primary KV group is stored under the prompt's own keys, so `match_prefix` finds it.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
-        """Returns the number of distinct shards that this engine stores per block of the group."""
+        """Returns how many of this engine's ranks hold distinct data in the KV group."""
         about, ranks = self.groups[group], self.spec.world_size
         most = 1 if about.kind == "latent" else about.shards or about.kv_heads or ranks
         return ranks if ranks % most else most
 
     def own_shard(self, group: int) -> int:
-        """Returns the index of the shard that this rank holds in the group."""
+        """Returns the rank number under which this rank's data is stored in the KV group. Ranks
+        with identical data get the same number.
+        """
         return self.spec.rank * self.own_size(group) // self.spec.world_size
 
     def stores(self, group: int) -> bool:
-        """Returns whether this rank saves its shard. Of ranks with equal shards, the first does."""
+        """Returns whether this rank saves the KV group's blocks. If several ranks hold identical
+        data, only the first of them saves it.
+        """
         return self.spec.rank * self.own_size(group) % self.spec.world_size == 0
 
     def step(self, group: int) -> int:
-        """Returns how many keys of the chain one block of the group spans."""
+        """Returns the KV group's block size as a multiple of the spec's `block_tokens`."""
         return self.groups[group].block_tokens // self.spec.block_tokens
 
     def mask(self, group: int) -> bytes:
-        """Returns the XOR mask that turns a chain key into this group's key. The mask leaves the
-        key's rank and world size bytes unchanged.
+        """Returns the XOR mask that turns one of the prompt's keys into this KV group's key. The
+        mask leaves the key's rank and world size bytes unchanged.
         """
         return _mask(None if group == self.primary else group).ljust(KEY_BYTES, b"\0")
 
@@ -275,8 +280,8 @@ def shard_keys(
 ) -> npt.NDArray[np.uint8]:
     """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
 
-    `ends` has the chain key at the end of each block, and `size` is the tensor-parallel size.
-    `group` is None for the primary group.
+    `ends` has the prompt's prefix hash at the end of each block, and `size` is the tensor-parallel
+    size. `group` is None for the primary group.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0
@@ -306,6 +311,6 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
-        # With a plain BlockSpec every rank stores its own shard, as it does in `Store.put`.
+        # With a plain BlockSpec, ranks that share a KV head each store a copy, as in `Store.put`.
         shards=max(spec.world_size, spec.kv_heads),
     )

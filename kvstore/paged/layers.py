@@ -52,12 +52,12 @@ class Band:
 
 
 def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
-    """Groups the layers in `views` into bands that end on a checksum boundary, that is, at a
-    multiple of `part_bytes` or at the end of the block.
+    """Splits the layers in `views` into groups that are transferred together. Each group must cover
+    whole checksummed parts, so it ends at a multiple of `part_bytes` or at the end of the block.
     """
     assert form.block_bytes is not None
     sizes = [form.block_bytes // len(views)] * len(views)
-    # Opaque layers may differ in size, and are moved together if their sizes are unknown.
+    # If the spec gives no layer size, ask the arrays; failing that, move all layers at once.
     if form.opaque:
         sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
         if sum(sizes) != form.block_bytes:
@@ -183,7 +183,7 @@ class LayerSave(_Steps[PutResult]):
         self._missing = set(range(len(self._band_of)))
         self._grants: _core.Grants | None = None
         self._open = True
-        # Steps queue in `_early` until space has been reserved; `_changed` guards the list.
+        # Layer writes wait in this list until space is reserved. The `_changed` lock guards it.
         self._early: list[tuple[Any, ...]] | None = []
         reserver.submit(self._begin, reserve)
 
@@ -208,7 +208,7 @@ class LayerSave(_Steps[PutResult]):
             raise InvalidArgument(f"layer {layer} cannot be saved: {why}")
         band = self._band_of[layer]
         if len(self._missing.intersection(band.layers)) == 1:
-            # Buffers are created in the caller's thread, so the copy waits for its CUDA stream.
+            # Create the buffers on the caller's thread, to capture that thread's CUDA stream.
             self._then(self._write, band, band.pages.buffers(self._pages, False))
         self._missing.remove(layer)
 
@@ -229,7 +229,7 @@ class LayerSave(_Steps[PutResult]):
         """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
         TimeoutError after `timeout` seconds, and the errors of `Store.put`.
         """
-        # A save that has already failed is left open, so that later `layer` calls do not raise.
+        # Do not abort a save that has already failed, or later `layer` calls would raise.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -291,8 +291,8 @@ class LayerLoad(_Steps[GetResult]):
     """A layer-wise load, returned by `load_layers`. It loads the cached prefix and verifies each
     layer.
 
-    If blocks on SSD do not all fit in the node's DRAM, they are loaded in several passes. Layers
-    then become ready only during the last pass.
+    If blocks on SSD do not all fit in the node's DRAM, they are loaded in several batches. A layer
+    is then ready only once it has arrived for the last batch.
     """
 
     def __init__(
@@ -303,13 +303,13 @@ class LayerLoad(_Steps[GetResult]):
     ) -> None:
         super().__init__(call)
         self._lease_from, self._is_held = lookup, is_held
-        # The current pass starts at block `_first`, and `_has_more` says if another pass follows.
+        # Blocks on SSD may load in several batches; the current one starts at block `_first`.
         self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
-        # `_good` counts the leading blocks without errors, and `_arrived` the layers loaded so far.
+        # These fields count the leading blocks without errors, and the layers loaded so far.
         self._good = self._arrived = 0
-        # Buffers are created now, so copies wait only for work already on the caller's CUDA stream.
+        # Create all buffers now, so that the copies do not wait for CUDA work queued later.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
@@ -339,8 +339,8 @@ class LayerLoad(_Steps[GetResult]):
         return self._read(0)
 
     def _read(self, number: int) -> GetResult | None:
-        """Reads one band of layers, then queues the next band behind other loads, so that
-        concurrent loads advance together.
+        """Reads one group of layers. The next group goes to the back of the executor's queue, so
+        that concurrent loads take turns.
         """
         assert self._leases is not None
         band, buffers = self._bands[number], self._buffers[number]
@@ -368,8 +368,9 @@ class LayerLoad(_Steps[GetResult]):
         return None
 
     def _begin_next_pass(self) -> None:
-        """Releases the loaded blocks and starts on the remaining ones. Only the first pass needs to
-        wait for the caller's CUDA stream.
+        """Releases the leases on the blocks loaded so far, and starts loading the next batch of
+        blocks. The first batch has already waited for the caller's CUDA stream, so later batches do
+        not.
         """
         self._release()
         self._first = self._good

@@ -21,8 +21,8 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class SharedShard:
-    """Translates a rank's keys when several ranks hold the same KV shard, which is stored once.
-    Only the primary KV group is covered.
+    """Translates a rank's block keys when several ranks hold identical KV, which is stored once
+    under a shared key. Only the primary KV group's keys are translated.
     """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
@@ -31,22 +31,24 @@ class SharedShard:
 
     @classmethod
     def of(cls, spec: BlockSpec, native: _core.Store) -> SharedShard | None:
-        """Returns the SharedShard for `spec`, or None if every rank has a distinct shard."""
+        """Returns the SharedShard for `spec`, or None if no two ranks hold identical KV."""
         if not isinstance(spec, GroupSpec):
             return None
         keys = GroupKeys(spec)
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """Returns `keys` with each of this rank's keys replaced by the shared shard's key."""
+        """Replaces this rank's own keys with the keys that it shares with ranks holding identical
+        KV. Other keys are returned unchanged.
+        """
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
         return np.where((keys == own).all(axis=1, keepdims=True), shared, keys)
 
     def stored(self, keys: KeyArray) -> KeyArray:
-        """Returns the keys under which the blocks are stored. A rank's own key is kept if it
-        exists, since `put` and release 0.4 store under that key. Otherwise the shared shard's key
-        is used.
+        """Returns the key under which each block is stored. This is the rank's own key if the store
+        has it, as after a plain `put` or a save by release 0.4. Otherwise it is the key shared by
+        all ranks with identical KV.
         """
         found = self.aliases(keys)
         # If the node is unavailable, the caller's next request reports the error.
@@ -56,9 +58,9 @@ class SharedShard:
         return found
 
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
-        """Returns the keys and the rank count to use for a prefix match. A match across ranks needs
-        a single tensor-parallel size, so the first block after `skip` decides between per-rank and
-        shared keys.
+        """Returns the keys and the rank count to use for a prefix match. Blocks may be stored under
+        per-rank keys or under keys that ranks share, and a match across ranks cannot mix the two.
+        It uses per-rank keys if the first block after `skip` is stored that way.
         """
         found = self.stored(chain)
         if ranks == 1:
