@@ -32,8 +32,8 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """Returns the keys as an (n, 32) array, their namespace version (0 for the current one), and
-    the original names if the keys were given as names.
+    """Returns a tuple: the keys as an (n, 32) array, their namespace version (0 for the current
+    one), and the original strings if the caller passed strings as keys.
     """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):
@@ -103,8 +103,8 @@ def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
 
 
 def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core.Buffers:
-    """Describes the memory of a put's blocks. If too few are given, the error suggests
-    `skip_blocks`.
+    """Validates the blocks passed to a put, and returns their buffers. If there are fewer blocks
+    than keys, the error message suggests `skip_blocks`.
     """
     try:
         return buffers_of(spec, blocks, count, writable=False)
@@ -133,7 +133,7 @@ def _too_few(message: str) -> bool:
 
 
 def check_shape(spec: BlockSpec, blocks: Any) -> None:
-    """Raises SpecMismatch if a block has as many axes as the spec's shape, but different lengths.
+    """Raises SpecMismatch if a block has the expected number of axes but the wrong shape.
 
     Arrays with fewer axes are not checked. The last axis may count bytes instead of elements.
     """
@@ -150,7 +150,8 @@ def check_shape(spec: BlockSpec, blocks: Any) -> None:
         shape = getattr(blocks, "shape", None)
         if shape is not None and shape[1:] != expected and len(shape) == len(expected) + 1:
             _compare(spec, tuple(shape), (shape[0], *expected))
-    except (TypeError, RuntimeError):  # The core reports objects that have no plain shape.
+    except (TypeError, RuntimeError):
+        # If the shape cannot be read, the C++ core rejects the object later.
         return
 
 

@@ -33,7 +33,7 @@ REPLICAS_MAX: Final = 64
 PLACEMENTS: Final = ("age", "local")
 HUGE_PAGES: Final = ("auto", "on", "off")
 POLICIES: Final = ("lru", "2q", "lfu", "adaptive")
-# `kvstore node` and an engine's private node use this eviction policy by default.
+# This is the default eviction policy of `kvstore node`, and of a node that an engine starts.
 NODE_POLICY: Final = "adaptive"
 TRANSPORTS: Final = ("auto", "shm", "tcp", "ucx")
 
@@ -56,7 +56,7 @@ def as_int(value: Any) -> Any:
         return value
     try:
         return operator.index(value)
-    except TypeError:  # Float arrays also define __index__, but it raises.
+    except TypeError:  # A float array has an __index__ method too, but calling it raises TypeError.
         return value
 
 
@@ -165,8 +165,9 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Raises the soft limit on open files to the hard limit, and caps `wanted` to fit. Some
-    descriptors are kept spare, so that a full server can still explain why it refuses a connection.
+    """Returns how many of the `wanted` connections fit within the open-file limit, after raising
+    that limit as far as allowed. Some file descriptors are held back, so that a full server can
+    still accept a connection to explain its refusal.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -17,7 +17,7 @@ from kvstore import _core
 from kvstore.spec import OWN_MODELS, OWN_NAMESPACES, BlockSpec
 from kvstore.text import listed
 
-# Each description completes the sentence "The block ...".
+# This table maps each cause of a miss to the text that follows "The block" in messages.
 CAUSES: Final = {
     "not_stored": "was not stored",
     "evicted_dram": "was evicted from DRAM",
@@ -41,17 +41,18 @@ UNREAD_CAUSES: Final = {
 }
 SENTENCES: Final = CAUSES | UNREAD_CAUSES
 TIERS: Final = ("dram", "ssd")
-SOURCES: Final = {  # Each description completes the sentence "The tokens were ...".
+SOURCES: Final = {  # This table maps each source of a prompt's KV to its description in reports.
     "store": "loaded from the store",
     "engine": "in the engines' own caches",
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# Matched tokens may exceed reported ones by this factor, as engines report queued requests late.
+# Lookups may exceed the engines' own token counts by this factor, since those counts arrive later.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
-_ENDED: Final = b"ended"  # This id labels the summed counts of namespaces that no longer exist.
+# The hit statistics of namespaces that no longer exist are summed under this id.
+_ENDED: Final = b"ended"
 NO_MATCHES: Final = "no prefix has been matched here; in a cluster, only masters see matches"
 
 
@@ -151,7 +152,7 @@ class NamespaceDemand:
 @dataclass(frozen=True, slots=True)
 class CurvePoint:
     """Estimates the hit ratio at `factor` times the current capacity. The ratio may still rise
-    until the simulated cache is `filled`.
+    while `filled` is false, because the simulated cache is still warming up.
     """
 
     factor: float
@@ -223,7 +224,9 @@ class Demand:
 
     @property
     def counted(self) -> tuple[NamespaceDemand, ...]:
-        """Returns the entries that the totals cover: `namespaces`, plus `ended` if it is set."""
+        """Returns the statistics of every namespace, plus the combined entry for namespaces that no
+        longer exist, if any.
+        """
         return self.namespaces if self.ended is None else (*self.namespaces, self.ended)
 
     @property
@@ -290,8 +293,8 @@ def _sum_of(parts: Sequence[Recent]) -> Recent:
 
 
 def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
-    """Builds a `Recent`. If far more tokens were matched than engines reported, the excess is
-    attributed to clients that do not report their prompts.
+    """Builds the token counts for one period. If the store saw lookups for far more tokens than the
+    engines reported, the excess is attributed to clients that do not report their token counts.
     """
     reported = sum(prompts.values())
     unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
@@ -303,9 +306,10 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns (share of tokens from the engines' caches, share from the store, whether the latter
-    may include engine hits), or None if no engine has reported. The shares cover the whole uptime,
-    because the hit ratio curve spans hours.
+    """Returns the fraction of prompt tokens served by the engines' own caches, the fraction served
+    by the store, and whether the store's fraction may include engine cache hits. Returns None if no
+    engine has reported. The fractions cover the whole uptime, to be comparable with the hit ratio
+    curve.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -317,8 +321,8 @@ def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
 
 
 def traffic_s(demand: Demand) -> float:
-    """Returns the seconds of traffic behind the hit ratio curve, excluding pauses. If nearly all
-    tokens arrived in the recent period, the result is capped at that period.
+    """Returns how many seconds of traffic the hit ratio curve is based on, excluding idle time. If
+    nearly all traffic came in a burst in the last few minutes, only those minutes count.
     """
     recent, window_s = demand.recent, demand.curve.window_s - demand.curve.idle_s
     is_burst = _tokens_in(recent) > _NEARLY_ALL * demand.tokens
@@ -330,7 +334,9 @@ def _by_source(counts: Sequence[Mapping[str, int]]) -> dict[str, int]:
 
 
 def saved_tokens(spaces: Iterable[NamespaceDemand]) -> int:
-    """Returns the hit tokens minus failed reads. An engine may have had some of them cached too."""
+    """Returns the number of tokens that were found in the store, minus those that could not be
+    read. The count may include tokens that an engine also had in its own cache.
+    """
     return sum(sum(of.hit_tokens.values()) - sum(of.unread_tokens.values()) for of in spaces)
 
 
@@ -377,8 +383,9 @@ def why_no_forecast(period_s: float) -> str:
 
 
 def gain_text(demand: Demand) -> str:
-    """Formats the hit ratio that doubling the capacity would add, such as "+4.2 points". Hits in
-    the engines' own caches are not a gain. Returns "" if there is no curve.
+    """Formats how much the hit ratio would rise at twice the capacity, such as "+4.2 points".
+    Tokens that the engines already serve from their own caches do not count as a gain. Returns ""
+    if there is no estimate.
     """
     today, twice = demand.curve.at(1), demand.curve.at(2)
     if today is None or twice is None:
@@ -459,7 +466,7 @@ def _namespace_of(
     recent: tuple[float, Sequence[int], int, int],
 ) -> NamespaceDemand:
     spec = BlockSpec.describe(record)
-    # Clients before wire version 3 give block_tokens only in their namespace record.
+    # Clients before wire version 3 do not report block_tokens, so take it from their BlockSpec.
     described = spec.get("block_tokens", "")
     tokens = block_tokens or (int(described) if described.isdecimal() else 1)
     period_s, recent_prompts, matched, found = recent
@@ -490,7 +497,7 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # A tenant token changes a salted namespace's id, so ours is recognised by its fields.
+    # With a salt and a tenant token our namespace gets another id, so find it by its fields.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -499,8 +506,8 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
 
 
 # ---- engine settings behind a namespace ----------------------------------------------------------
-# A namespace's record cannot gain fields, because that would change its keys.
-# An adapter publishes its engine's settings ("facts") in a second, empty namespace.
+# Adding engine settings to a namespace's description would change all its block keys.
+# A connector publishes its engine's settings as the description of a separate, empty namespace.
 # Only a short digest of each setting's value is sent, because some values are secret.
 
 _FACTS_MODEL: Final = "kvstore facts"
@@ -517,8 +524,9 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Returns the spec of an empty namespace whose record lists the engine settings (`facts`)
-    behind `spec`. If the record would be too long, the last settings share one digest.
+    """Returns the spec of an empty namespace that publishes an engine's settings (`facts`). Its
+    description holds the id of the engine's real namespace (`spec`) and a hash of each setting. If
+    that gets too long, the last settings are hashed together.
     """
     pairs = list(facts.items())
     while True:
@@ -553,6 +561,8 @@ def read_facts(record: bytes) -> tuple[str, dict[str, str]] | None:
 
 
 def facts_text(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str:
-    """Lists the engine settings that differ between two namespaces, or "" if either has none."""
+    """Lists the engine settings that differ between two namespaces. Returns "" if the settings of
+    either namespace are unknown.
+    """
     names = [name for name in {**ours, **theirs} if ours.get(name) != theirs.get(name)]
     return listed(names) if ours and theirs else ""

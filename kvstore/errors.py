@@ -57,7 +57,7 @@ class BufferBusy(KvstoreError):
 
 
 class LeaseRevoked(KvstoreError):
-    """The lease passed its deadline and its memory was needed; match again."""
+    """The lease expired, and the node reclaimed its blocks' memory; repeat the prefix match."""
 
 
 class ViewsRefused(KvstoreError):

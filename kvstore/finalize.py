@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 
 class Finalizer:
-    """Runs `end` once: when called, when `owner` is garbage-collected, or at exit. `end` must not
-    refer to `owner`.
+    """Runs the `end` callback exactly once: when the finalizer is called, when `owner` is
+    garbage-collected, or at exit. The callback must not hold a reference to `owner`.
     """
 
     def __init__(self, owner: object, end: Callable[[], object]) -> None:
@@ -33,8 +33,8 @@ class Finalizer:
 
 
 class _AfterHandlers:
-    """Runs the pending finalizers when it is destroyed. `atexit` drops its handlers after all of
-    them have run, but before the interpreter is torn down.
+    """An `atexit` handler whose destructor runs the pending finalizers. They thus run after all
+    other exit handlers, but before the interpreter is torn down.
     """
 
     def __call__(self) -> None:

@@ -61,7 +61,8 @@ class Match:
         """Returns the prefix length in tokens. The value is meaningless if the keys are names."""
         return self.blocks * self._spec.block_tokens
 
-    if not TYPE_CHECKING:  # A visible __getattr__ would make type checkers accept any attribute.
+    # Type checkers would accept any attribute name if they could see __getattr__.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name):
             if name.startswith("_") or not hasattr(Hit, name):
@@ -96,7 +97,7 @@ class Match:
 
 class Hit:
     """Holds leased blocks, whose memory is not reused until the hit is closed. A hit is a context
-    manager, and may be shorter than its match if blocks were evicted in between.
+    manager, and may have fewer blocks than the prefix match found if some were evicted since.
 
     held: None while the hit is open; afterwards, whether the lease was still valid at the close.
     """
@@ -182,9 +183,9 @@ class Hit:
         return [Status(code) for code in self._leases.verify()]
 
     def ticket(self) -> bytes:
-        """Returns a 16-byte ticket with which another store on the same memory, node or cluster can
-        lease these blocks (`Store.redeem`). The ticket is valid as long as this lease, and works
-        across processes unless the store is embedded.
+        """Returns a 16-byte ticket that another client of the same pool, node or cluster can pass
+        to `Store.redeem` to lease these blocks. The ticket is valid as long as this lease, and
+        works across processes unless the store is embedded.
         """
         return self._leases.ticket()
 
@@ -202,7 +203,7 @@ class Hit:
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        # This count also catches slices of a view, for which release() does not raise.
+        # memoryview.release() does not detect live slices of a view, so ask the C++ core.
         alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(

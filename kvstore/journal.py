@@ -34,14 +34,16 @@ from kvstore.errors import DiskUnavailable
 
 PAUSE_S: Final = 1.0  # The threads retry failed writes and check for shutdown at this interval.
 ROOM_BYTES: Final = 16 << 20
-# Closing spends this long saving blocks from DRAM; a restart finds only those written by then.
+# At shutdown, a node spends at most this long writing its DRAM blocks to the SSD.
 CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
-_PIECE_BYTES: Final = 1 << 20  # A restore passes about this many bytes to the core per call.
-# Restore threads share 64 table locks, so there are at most this many, or one per disk.
+# At startup, the journal is passed to the C++ core in chunks of about this size.
+_PIECE_BYTES: Final = 1 << 20
+# Restoring the SSD tier uses at most this many threads (or one per disk), due to lock contention.
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
-_OF_REGIONS: Final = (b"r", b"u", b"x")  # The keys of a region's entries begin with these bytes.
+# Journal entries that describe a region of the SSD have keys with one of these prefixes.
+_OF_REGIONS: Final = (b"r", b"u", b"x")
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
     "refused": "the journal is older than the file of blocks, or another file's",
@@ -53,7 +55,8 @@ _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
 
 Change: TypeAlias = tuple[bytes, bytes | None]
 Head: TypeAlias = dict[bytes, bytes]
-Piece: TypeAlias = dict[bytes, memoryview]  # A Piece holds all journal entries of some regions.
+# A Piece is a chunk of the journal, with all entries for a few SSD regions.
+Piece: TypeAlias = dict[bytes, memoryview]
 _A = TypeVar("_A")
 _R = TypeVar("_R")
 
@@ -64,13 +67,13 @@ class Journal:
     def __init__(
         self, node: _core.Node, say: Callable[[str], None], *, needed: bool = True
     ) -> None:
-        """Restores the SSD tier from its journals. `say` receives warnings for the operator. Raises
-        DiskUnavailable if no journal can be opened and the tier is `needed`.
+        """Restores the SSD tier from its journals. The `say` callback receives warnings for the
+        operator. If `needed` is true and no journal can be opened, raises DiskUnavailable.
         """
         self._node = node
         self._hear = say
         self._users = 0
-        # The lock guards _users, and is reentrant since garbage collection can close a store.
+        # The lock guards _users. It is reentrant, as a GC finalizer may call `leave` under it.
         self._lock = threading.RLock()
         self._over = False
         self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
@@ -181,7 +184,7 @@ class Journal:
             if not sources:
                 return
             count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
-            # The stack joins the threads before it ends the transactions whose pages they read.
+            # The ExitStack joins these threads before closing the LMDB transactions they read.
             try:
                 for done in [_start(stack, work, n % len(sources)) for n in range(count)]:
                     done.result()
@@ -229,9 +232,9 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
 
 
 def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
-    """Opens a journal, and returns it with the result of `_checked_head`. Raises DiskUnavailable if
-    the file is truncated or the disk nearly full, since a missing page of a mapped file causes
-    SIGBUS.
+    """Opens a journal, and returns its LMDB environment and its disk-wide entries (None if the
+    journal is damaged). Raises DiskUnavailable if the file is truncated or the disk is nearly full,
+    because accessing the memory-mapped file could then cause SIGBUS.
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
@@ -251,8 +254,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """Extends the file to the size of the map. LMDB never writes pages that a transaction allocates
-    and frees again, so an intact file could otherwise look truncated.
+    """Extends the journal file to the size of LMDB's memory map. LMDB may count pages as used
+    without ever writing them, so our truncation check could otherwise reject an intact file.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -276,21 +279,23 @@ def _is_cut(file: Path) -> bool:
         opened.seek(page_bytes)
         metas = (first, opened.read(_META_END))
     if first[16:20] != _LMDB_MAGIC:
-        return False  # LMDB itself reports a file that is not in its format.
+        return False  # This is not an LMDB file, and LMDB will report that when opening it.
     last = max(int.from_bytes(meta[136:144], "little") for meta in metas)
     return file.stat().st_size < (last + 1) * page_bytes
 
 
 def _hash(key: bytes, value: bytes) -> int:
-    """Returns an entry's contribution to the journal's checksum. A region's table is left out,
-    because it has its own checksum and damage to it should lose only that region.
+    """Returns an entry's contribution to the journal's checksum. For the block list of an SSD
+    region, only the key is hashed. The list has its own checksum, so damage to it loses one region
+    instead of the whole disk.
     """
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
 def _checked_head(reading: lmdb.Transaction) -> Head | None:
-    """Returns the entries that belong to no region, or None if the journal's checksum is wrong.
-    LMDB verifies nothing itself, and a damaged or lost entry could bring back removed blocks.
+    """Verifies the journal's checksum, and returns the disk-wide entries (those not tied to an SSD
+    region), or None on a mismatch. LMDB verifies nothing itself, and a damaged or lost entry could
+    bring back removed blocks.
     """
     head, total, cursor = {}, 0, reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -320,8 +325,8 @@ def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) 
 
 
 def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, memoryview]]:
-    """Yields the entries whose keys begin with `letter`. The scan starts at the first entry, like
-    the checksum's scan, because a seek would rely on unverified pages.
+    """Yields the journal entries whose keys begin with `letter`. It scans from the start instead of
+    seeking, because a seek depends on B-tree data that the journal's checksum does not cover.
     """
     cursor = reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -330,8 +335,8 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """Yields the entries of all regions in chunks, never splitting an aligned group of `step`
-    regions.
+    """Yields the journal entries of all SSD regions in chunks. Regions are restored in groups of
+    `step`, so a chunk always holds whole groups.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
@@ -361,7 +366,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # No stored key is a prefix of another, so a full key deletes only its own entry.
+            # Deleting by prefix also works for single keys, as no key is a prefix of another.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

@@ -27,7 +27,7 @@ EXTRA_BYTES_MAX: Final = 1 << 20
 ID_MAX: Final = (1 << 64) - 1
 
 _SALT_TAG: Final = b"kvstore.salt.v1"
-# XXH3 keys are computed in Python, with the same tag as in cpp/values/chain.cc.
+# Python hashes this prefix into XXH3 block keys; it must match the one in cpp/values/chain.cc.
 _BLOCK_TAG: Final = b"kvstore.block.v1"
 
 TokenIds = Sequence[int] | npt.NDArray[Any] | Any
@@ -41,12 +41,13 @@ Extra = Sequence[bytes | Sequence[bytes] | None]
 
 
 class Keys:
-    """An immutable sequence of block keys. Each key has 28 bytes of hash and 4 that name the shard.
+    """An immutable sequence of block keys. Each key has 28 bytes of hash and 4 bytes for the rank
+    and world size.
 
-    `version` is the namespace's version when the keys were made, and a store that was cleared since
-    then refuses to put them. Stores of another namespace refuse the keys too, unless they were made
-    from bytes or an array and so have no `namespace_id`. `keys[i]` is a `BlockKey`; `keys[a:b]`,
-    `keys[mask]` and `keys[[i, j]]` are Keys; `np.asarray(keys)` is (n, 32) uint8.
+    `version` is the namespace's version when the keys were made, and a put refuses them if the
+    namespace has been cleared since. Stores of another namespace refuse the keys too, unless they
+    were made from bytes or an array and so have no `namespace_id`. `keys[i]` is a `BlockKey`;
+    `keys[a:b]`, `keys[mask]` and `keys[[i, j]]` are Keys; `np.asarray(keys)` is (n, 32) uint8.
     """
 
     __slots__ = ("_array", "_namespace_id", "_version")

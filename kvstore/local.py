@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def look_for_ucx() -> None:
-    """Points the core at the UCX of the [ucx] extra. That build lacks RDMA, so it is only used if
-    the system has no UCX.
+    """Tells the C++ core where the UCX library of the pip extra `[ucx]` is installed. That build
+    lacks RDMA, so it is only used if the system has no UCX.
     """
     # UCX logs to stdout by default, where it would mix with the program's output.
-    # A UCX that is already loaded would warn that UCX_LOG_FILE is unused.
+    # If UCX is already loaded, setting UCX_LOG_FILE would only cause an unused-variable warning.
     if b"/libucs" not in Path("/proc/self/maps").read_bytes():
         os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")
@@ -37,10 +37,10 @@ def make_node(
     daemon: object = None,
     claim_pool: Callable[[], list[int]] | None = None,
 ) -> tuple[_core.Node, Journal | None]:
-    """Opens a node, to which stores attach or which a server serves.
+    """Creates a storage node, either for an embedded store or for a server.
 
-    Each core option is taken from the attribute of the same name in `options` or in `daemon` (the
-    options of `kvstore node`). An SSD tier is restored from its journal, and `say` is called when a
+    The node's settings are read by name from `options`, and from `daemon`, which holds the options
+    of `kvstore node`. An SSD tier is restored from its journal, and the `say` callback runs when a
     disk fails. In a cluster, restored blocks are served only after a master has reported the clears
     that the node missed. `claim_pool` returns the file descriptors of a pool preserved for a warm
     restart, which the node closes.

@@ -23,8 +23,8 @@ def log_notices() -> None:
 
 @functools.cache
 def follow_notices() -> None:
-    """Starts the process's one thread that logs the core's messages. Without this thread, they are
-    only logged by the next call of a store.
+    """Starts a background thread, one per process, that logs the C++ core's messages. Without it,
+    messages wait until the application next calls a `Store` method.
     """
     threading.Thread(target=_follow, name="kvstore-notices", daemon=True).start()
 

@@ -10,26 +10,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-# A node needs this for Python, registered prefixes, change logs, connections and SSD read buffers.
+# A node's fixed memory overhead covers Python, prompt keys, change logs, connections and buffers.
 NODE_BYTES: Final = 1 << 30
-DISK_BYTES: Final = 512 << 20  # Each disk needs this much for unwritten regions and reads.
+DISK_BYTES: Final = 512 << 20  # Each disk needs this much DRAM for its write and read buffers.
 # A master needs this much for Python, gRPC, connections and reports in flight.
 MASTER_BYTES: Final = 512 << 20
-# A node or UCX client needs this much per RDMA NIC, for the queues of its two workers.
+# A node or client needs this much memory per RDMA NIC, for the queues of two UCX workers.
 RDMA_NIC_BYTES: Final = 64 << 20
 RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA NIC also needs this much per connected process.
 
-# Each shard in DRAM costs this much for its table entry, slot header and eviction order.
+# A node keeps this much metadata for each block in DRAM, per tensor-parallel rank.
 DRAM_SHARD_BYTES: Final = 300
-MANIFEST_SHARD_BYTES: Final = 100  # A warm restart temporarily needs this much per shard.
-# A shard on SSD costs up to this much DRAM: 200 bytes after a start, plus what malloc retains.
+# A warm restart temporarily needs this much memory per block and rank.
+MANIFEST_SHARD_BYTES: Final = 100
+# Indexing a block on SSD takes up to this much DRAM per rank: 200 bytes plus malloc overhead.
 SSD_SHARD_BYTES: Final = 270
-# Each of a shard's checksums adds this much to each per-shard cost above.
+# Each checksum of a block adds this many bytes to the block's metadata.
 CHECKSUM_BYTES: Final = 4
 
-# A master's index needs this much per block, for two locations and an eviction record.
+# A master needs this much memory per block, to record two locations and a past eviction.
 INDEX_BLOCK_BYTES: Final = 112
-LIST_BYTES: Final = 16  # A block with more than two locations needs a list of them.
+# The master allocates an extra list for a block that is stored in more than two places.
+LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
 # The adaptive policy needs this much per block, on a master or a standalone node.
 PLAN_BLOCK_BYTES: Final = 170
@@ -42,7 +44,9 @@ DRIVER_PAGE_BYTES: Final = 32  # NVIDIA's driver uses at least this much per pin
 
 @dataclass(frozen=True, slots=True)
 class BlockShape:
-    """A block has a shard for each rank, and a shard has a checksum for each layer's K and V."""
+    """The sizes of a block. Each tensor-parallel rank stores one shard of the block, with a
+    checksum for each layer's K and V.
+    """
 
     shard_bytes: int
     checksums: int
@@ -62,7 +66,9 @@ def page_table_bytes(pool_bytes: int, page_bytes: int = PAGE_BYTES) -> int:
 
 
 def dram_bookkeeping_bytes(shape: BlockShape, pool_bytes: int, *, kept: bool = True) -> int:
-    """Returns the metadata size of a full pool. `kept` adds the manifest of a warm restart."""
+    """Returns the size of a node's block metadata when its pool is full. If `kept` is true, this
+    includes the copy of the metadata that a warm restart needs.
+    """
     checksums = CHECKSUM_BYTES * shape.checksums
     manifest = MANIFEST_SHARD_BYTES + checksums if kept else 0
     return pool_bytes // shape.shard_bytes * (DRAM_SHARD_BYTES + checksums + manifest)
@@ -84,7 +90,9 @@ def node_bytes(shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, disks: in
 def index_bytes(
     shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, *, adaptive: bool = True
 ) -> int:
-    """Returns the memory that one full node costs each master. Replicated blocks cost less."""
+    """Returns the memory that a master needs to index the blocks of one full node. It needs less if
+    some blocks are replicas.
+    """
     each = INDEX_BLOCK_BYTES
     if adaptive:
         each += PLAN_BLOCK_BYTES
@@ -94,5 +102,5 @@ def index_bytes(
 
 
 def _on_ssd(shape: BlockShape, ssd_bytes: int) -> int:
-    """Returns how many shards fit on the SSD, where each is padded to whole pages."""
+    """Returns how many per-rank blocks fit on the SSD, each padded to whole 4 KiB pages."""
     return ssd_bytes // (shape.shard_bytes + -shape.shard_bytes % PAGE_BYTES)

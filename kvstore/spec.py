@@ -17,13 +17,14 @@ from kvstore import _core
 from kvstore.config import as_int, set_ints
 from kvstore.errors import InvalidArgument
 
-CHAIN_BYTES: Final = 28  # A key is 28 bytes of chain hash, followed by 4 that name the shard.
+# A key is a 28-byte prefix hash, followed by 4 bytes for the rank and world size.
+CHAIN_BYTES: Final = 28
 FIELD_BYTES_MAX: Final = 1024  # This limit applies to each string in a spec, and to a salt.
 BLOCK_BYTES_MAX: Final = 1 << 40
 COUNT_MAX: Final = 1 << 20  # This limit applies to layers, kv_heads, head_dim and block_tokens.
 WORLD_SIZE_MAX: Final = (1 << 16) - 1  # The world size must fit in two bytes of the key.
 OPAQUE_PART_BYTES: Final = 1 << 20
-# KV heads are grouped until a checksummed part has at least this many bytes.
+# Small KV heads share a checksum, so that each checksum covers at least this many bytes.
 PART_BYTES_MIN: Final = 2 << 10
 
 _DTYPES_BY_BYTES: Final = {
@@ -54,9 +55,9 @@ _RECORD_FIELDS: Final = (
 )
 _NUMBERS: Final = ("layers", "kv_heads", "head_dim", "block_tokens", "block_bytes")
 _ROOT_TAG: Final = b"kvstore.root.v1"
-# A node inspects itself through this namespace id, which no real record hashes to.
+# A node uses this reserved namespace id to query its own state.
 OWN_NAMESPACE: Final = bytes(32)
-# These internal namespaces hold no blocks; tools and peer nodes connect under the second one.
+# These namespaces hold no blocks: one is the node's own, and one is for tools and peer nodes.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
 # Tools store only test blocks under these model names, so listings hide them.
 DOCTOR_MODEL: Final = "kvstore doctor"
@@ -124,7 +125,7 @@ class BlockSpec:
     hash: str = "sha256"
     block_bytes: int | None = _FROM_GEOMETRY
     namespace_id: bytes = field(init=False, repr=False, compare=False)
-    # Every hash chain of the namespace starts from this 28-byte root.
+    # This 28-byte value serves as the parent hash of a prompt's first block.
     root: bytes = field(init=False, repr=False, compare=False)
     # The axes of a block are layer, K | V, head, token and element.
     block_shape: tuple[int, ...] | None = field(init=False, repr=False, compare=False)
@@ -197,8 +198,9 @@ class BlockSpec:
 
     @property
     def parts(self) -> PartLayout:
-        """Returns how a block is split into checksummed parts. A part has the fewest heads that
-        reach 2 KiB, and at most all heads of a layer's K or V. Opaque blocks have parts of 1 MiB.
+        """Returns how a block is split into checksummed parts. KV heads are grouped into parts of
+        at least 2 KiB, but a part never extends beyond one layer's K or V. Opaque blocks have parts
+        of 1 MiB.
         """
         if self.opaque:
             return PartLayout(OPAQUE_PART_BYTES, heads=0)
@@ -215,7 +217,7 @@ class BlockSpec:
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
             if name == "block_bytes" and not self.opaque:
-                value = b""  # The size is omitted, because it varies with the world size.
+                value = b""  # Leave out the block size, so that all TP sizes share one namespace.
             elif value is None:
                 value = b"any"
             elif isinstance(value, int):

@@ -157,7 +157,7 @@ def connect(
     remote = Remote(address, spec, options)
     store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:
-        # Warn only if "auto" should have chosen shared memory, because the node is local.
+        # Warn only if transport "auto" failed to get shared memory for a node on this host.
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
@@ -189,7 +189,7 @@ class Store:
         self._native = native
         self._native.set_block_tokens(_matched_tokens(spec))
         self._remote = remote
-        self._place = place  # The place is the server's address, or "local" if embedded.
+        self._place = place  # This is the server's address, or "local" for an embedded store.
         self._shared = SharedShard.of(spec, self._native)
         self._transfers = Transfers(self._native)
         self._journal = None if journal is None else journal.join()
@@ -252,8 +252,8 @@ class Store:
     def _matched(
         self, keys: KeysLike, skip_blocks: int, ranks: int
     ) -> tuple[npt.NDArray[np.uint8], int, int]:
-        """Returns the validated (keys, skip_blocks, ranks) of a match, truncated to the longest
-        chain that a store keeps.
+        """Returns the validated (keys, skip_blocks, ranks) of a match, truncated to the maximum
+        number of blocks per prompt.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         skip_blocks = min(check_skip(skip_blocks, len(array)), most)
@@ -274,10 +274,11 @@ class Store:
         timeout: float | None = None,
         node: str = "",
     ) -> PutResult:
-        """Stores blocks. `keys` is the prompt's whole chain, and `blocks` starts at `skip_blocks`.
+        """Stores blocks. `keys` covers the whole prompt, while `blocks` omits the first
+        `skip_blocks` blocks.
 
-        A block that is already cached gets EXISTS, and is not sent. If space runs out, or the chain
-        has more than 65,536 blocks, only a prefix is stored.
+        A block that is already cached gets EXISTS, and is not sent. If space runs out, or the
+        prompt has more than 65,536 blocks, only a prefix is stored.
 
         blocks: an array, tensor or buffer of shape (n, ...), or a list of n items. An item is an
             array, a buffer, or a list of arrays and (pointer, length) pairs. Arrays may be strided.
@@ -344,9 +345,10 @@ class Store:
         )
 
     def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
-        """Adds an `exists` result to the hit statistics, for adapters that use it instead of a
-        prefix match. If a later `get` of a found key fails, it counts as a failed read. With
-        `chain`, the hits end at the first miss.
+        """Adds the result of `exists` to the hit statistics, for connectors that make no prefix
+        matches. If `chain` is true, the keys are a prompt's consecutive blocks, and only those
+        before the first miss count as hits. A found block that `get` later cannot load counts as a
+        failed read.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
@@ -355,7 +357,8 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Reports a prompt to the adaptive eviction policy, as a match would, without waiting.
+        """Tells the adaptive eviction policy about a prompt, which it would otherwise learn of from
+        a prefix match. The call does not block.
 
         saved: the blocks after `skip` were put, and extend a prompt that was reported earlier.
         needs_tail: the model has sliding windows or recurrent states, so a hit needs the prompt's
@@ -457,7 +460,9 @@ class Store:
         return transfer
 
     def event_fd(self) -> int:
-        """Returns a file descriptor that a finished transfer makes readable, until `drain`."""
+        """Returns a file descriptor that becomes readable when a transfer finishes. `drain` resets
+        it.
+        """
         return self._native.event_fd()
 
     def drain(self) -> list[Transfer[Any]]:
@@ -482,17 +487,17 @@ class Store:
 
     def match_groups(self, keys: Keys) -> GroupMatch:
         """Finds the prefix lengths that are cached for all KV groups, ranks and pipeline stages of
-        a `GroupSpec`, whatever the writer's tensor-parallel size. `keys` is the prompt's whole
-        chain.
+        a `GroupSpec`, whatever the writer's tensor-parallel size. `keys` must cover the whole
+        prompt.
         """
         return self.match_groups_async(keys).wait()
 
     def match_groups_async(
         self, keys: Keys, *, again: bool = False, gaps: bool = False
     ) -> PendingMatch:
-        """Starts a `match_groups` in the background. Pass `again` for a request that was matched
-        before, so that it is not counted twice. With `gaps`, blocks after a missing one are found
-        too.
+        """Starts a `match_groups` in the background. Pass `again=True` when repeating a request's
+        match, so that the hit statistics count it once. With `gaps=True`, the search continues past
+        missing blocks.
         """
         return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
 
@@ -525,8 +530,9 @@ class Store:
         return np.frombuffer(self._native.exists(array), np.bool_)
 
     def watch(self, keys: KeysLike) -> Watched:
-        """Returns the tiers of these keys on this host, and the namespace's keys whose tier there
-        has changed since the last call. Call it from one thread. It does not count as a use.
+        """Returns which tier on this host holds each key, and which of the namespace's blocks have
+        changed tier since the last call. Call it from one thread. It does not affect the eviction
+        order.
 
         Raises NodeUnavailable, and InvalidArgument if a single node is older than 0.3.
         """
@@ -538,22 +544,24 @@ class Store:
         valid.
         """
         removed = self._native.remove(self._stored(keys))
-        if self._shared is not None:  # A KV head that ranks share may be stored under two keys.
+        if self._shared is not None:
+            # If ranks share a KV head, remove both this rank's own key and the shared key.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
         return removed
 
     def touch(self, keys: KeysLike) -> int:
-        """Marks a chain as recently used, with its first block as the most recent. Returns how many
-        of its blocks are cached.
+        """Marks a prompt's blocks as recently used, so that its first block is evicted last.
+        Returns how many of them are cached.
         """
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
-        """Marks this as a prefill engine's store, whose chains a decode engine is about to read.
-        The policy "adaptive", which may evict a new prompt early, then keeps each chain that this
-        store gets or puts until that read, for a minute at most. Other policies do not need this.
+        """Declares that this client is a prefill engine, whose blocks a decode engine is about to
+        read. The "adaptive" policy could otherwise evict a new prompt early. It now keeps the
+        blocks that this client gets or puts until the decode engine reads them, for at most a
+        minute. Other policies do not need this.
         """
         self._native.begin_handovers()
 
@@ -627,8 +635,8 @@ class Store:
 
     def clear(self) -> int:
         """Removes all blocks of the namespace, and returns its new version. Puts in progress are
-        refused as stale. Outside a cluster, later puts are also refused if their keys predate the
-        clear.
+        refused as stale. An embedded store or a standalone node also refuses later puts whose
+        `Keys` were computed before the clear.
         """
         return self._native.clear()
 
@@ -651,7 +659,7 @@ class Store:
 
     def paths(self) -> tuple[NetworkPath, ...]:
         """Returns the network paths to the nodes in use. A node with a single address is listed
-        only if the store uses `nics` or UCX.
+        only if the store uses UCX or the `nics` option.
         """
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
@@ -684,7 +692,9 @@ class Store:
             raise AuditFailed(problem)
 
     def settle(self, timeout: float = 10.0) -> bool:
-        """Waits until memory is populated and background eviction has restored its reserve."""
+        """Waits until the pool's memory is allocated and background eviction has reached its
+        free-space target.
+        """
         return self._native.settle(int(parse_seconds(timeout, "timeout", zero=True) * 1e9))
 
     def evicted(self) -> Keys:

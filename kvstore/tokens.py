@@ -21,7 +21,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
-ALSO: Final = ".also"  # A server accepts the token in FILE.also too.
+# During a token rotation, a server also accepts the token in a second file with this suffix.
+ALSO: Final = ".also"
 # A shorter token is unsafe: one recorded handshake lets an attacker test guesses offline.
 SAFE_BYTES_MIN: Final = 16
 

@@ -22,7 +22,7 @@ _Steps = Generator[Any, None, Any]
 # This process-wide set holds cancelled transfers that may still be using the caller's memory.
 _ending: set[Transfer[Any]] = set()
 os.register_at_fork(after_in_child=_ending.clear)
-# Each asyncio task that runs a Transfer directly as its coroutine has its generator here.
+# When an asyncio task runs a Transfer as its coroutine, this maps the task to its generator.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
@@ -53,7 +53,7 @@ class Transfer(Generic[T]):
     ) -> None:
         self._transfers = transfers
         self._buffers = buffers
-        # _finish builds the result, and becomes None once the transfer is collected.
+        # This callback builds the result, and is set to None after it has run.
         self._finish: Callable[[_core.Transfer], T] | None = finish
         self._result: T | None = None
         self._error: KvstoreError | None = None
@@ -137,7 +137,7 @@ class Transfer(Generic[T]):
     def _abandon(self, error: BaseException) -> _Steps:
         """Cancels the transfer, and raises `error` once the caller's memory is no longer in use.
 
-        A cancelled `gather` ends with its first task, so that task must wait for the others:
+        A cancelled `gather` returns as soon as one task ends, so each task waits for all:
 
           1. `gather(a, b)` is cancelled.
           2. Task a cancels its transfer and yields, so task b does the same.
@@ -161,8 +161,8 @@ class Transfer(Generic[T]):
             _ending.discard(self)
         raise error
 
-    # send(), throw() and close() make a Transfer a coroutine, so it sees every cancellation.
-    # A plain awaitable is not notified if its task is cancelled before starting (`wait_for(t, 0)`).
+    # Transfer implements the coroutine protocol, so that asyncio reports every cancellation to it.
+    # With only __await__, a Transfer would miss a cancellation that comes before its task starts.
 
     def send(self, value: None) -> Any:
         """Implements the coroutine protocol: an asyncio task calls this to resume waiting."""
@@ -199,14 +199,15 @@ class Transfers:
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
         # This dict counts the pending futures of each event loop.
         self._loops: dict[asyncio.AbstractEventLoop, int] = {}
-        # The descriptor is cached, because a task may await a transfer after the store closes.
+        # The eventfd is cached, because a task may await a transfer after the store closes.
         self._fd = -1
 
     def awaiting(self, transfer: Transfer[Any]) -> asyncio.Future[None]:
         """Returns a future on the running loop that completes when the transfer is done."""
         import asyncio
 
-        self.native.set_awaiting(True)  # This call comes first, as it raises in a forked child.
+        # In a forked child this call raises, before any state has been changed.
+        self.native.set_awaiting(True)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         with self.lock:
@@ -218,7 +219,7 @@ class Transfers:
             if count == 0:
                 loop.add_reader(self._fd, self._wake)
             self.native.set_awaiting(True)
-        self._wake()  # The transfer may have finished before the descriptor was watched.
+        self._wake()  # The transfer may have finished before the loop began to watch the eventfd.
         return future
 
     def _wake(self) -> None:
@@ -231,7 +232,9 @@ class Transfers:
                 self.forget(future)
 
     def forget(self, future: asyncio.Future[None]) -> None:
-        """Stops tracking a future, and stops watching the descriptor if its loop has no others."""
+        """Stops tracking a future. If it was the last one on its event loop, the loop stops
+        watching the eventfd.
+        """
         with self.lock:
             if self._awaited.pop(future, None) is None:
                 return

@@ -18,7 +18,7 @@ KEY_BYTES: Final = 32
 class BlockKey(bytes):
     """A single 32-byte key, obtained by indexing or iterating over `Keys`.
 
-    Calls accept a sequence of BlockKeys as keys, whereas plain bytes are treated as names.
+    `Store` methods use a BlockKey as it is, but treat plain bytes as a name to hash into a key.
     """
 
     __slots__ = ()
@@ -172,7 +172,7 @@ class NetworkPath:
 
     node: str  # The cluster knows the node by this address.
     address: str  # The path leads to this address of the node.
-    nic: str  # The path uses this local NIC; it may be empty until the path has worked.
+    nic: str  # This is the local NIC; it may be empty until the path's first successful use.
     state: str
     near: str
     sent_bytes: int  # This many bytes were sent over the path.
@@ -213,7 +213,7 @@ class Usage:
     ssd_written_bytes: int  # This is `ssd_admitted_bytes` with each block rounded up to 4 KiB.
     ssd_read_bytes: int  # This many bytes were read from the SSD tier.
     ssd_passed_over: int  # This many evicted blocks were not demoted, as the SSD was too slow.
-    ssd_refused: int  # This many evicted blocks were not admitted to the SSD, or exceeded a region.
+    ssd_refused: int  # The SSD tier refused this many evicted blocks, by policy or as too large.
     ssd_errors: int  # The SSD tier has had this many I/O errors.
     ssd_on: bool  # At least one disk of the SSD tier works.
     pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
@@ -221,10 +221,10 @@ class Usage:
     ssd_disks: int = 0  # The SSD tier has this many disks.
     ssd_disks_off: int = 0  # This many disks have failed, or were missing at the start.
     pins_refused: int = 0  # This many pins were refused because their tenant was at its limit.
-    compacted_bytes: int = 0  # This much was moved in DRAM to make room for other block sizes.
+    compacted_bytes: int = 0  # This many bytes were moved to defragment the DRAM pool.
     ssd_daily_bytes: int = 0  # On average, the SSD tier has written this much per day.
     kept_blocks: int = 0  # This many blocks in DRAM were taken over in a warm restart.
-    held_bytes: int = 0  # This DRAM is unusable while clients from before a restart may access it.
+    held_bytes: int = 0  # This much DRAM is withheld, as clients from before a restart may use it.
 
 
 def shown_text(text: bytes) -> str | bytes | None:

@@ -15,7 +15,9 @@ from kvstore.local import look_for_ucx
 
 
 def look_for_clients_ucx() -> None:
-    """Points the core at NIXL's UCX if NIXL is imported, or else at the one a node would use."""
+    """Selects the UCX library to load: NIXL's bundled copy if NIXL has been imported, or else the
+    same library as for a node.
+    """
     look_for_ucx()
     for name, module in sys.modules.copy().items():
         if name.startswith("nixl") and name.endswith("._bindings") and module.__file__:
