@@ -20,14 +20,14 @@ _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
 _USUAL_GPUS: Final = 8  # A host with no visible GPU is assumed to have this many GPUs.
-# Each of these files indicates a container, since a host's root cgroup has no memory.max.
+# Each of these files indicates a container (on a bare host, the root cgroup has no memory.max).
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
 
 
 @dataclass(frozen=True, slots=True)
 class Room:
-    """The spare memory of a host or cgroup, and the number of GPUs whose engines share it."""
+    """The available memory of a host or cgroup, and the number of GPUs that share that memory."""
 
     spare_bytes: int
     gpus: int
@@ -49,17 +49,17 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
         return [host, Room(memory["of_cgroup"], of_pod or of_host)]
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
-    # A container cannot see its pod's memory limit, so it is assumed to have no spare memory.
-    # Exceeding the pod's limit would make the kernel kill the engine too.
+    # A container with no visible memory limit may still have one, so assume no memory is free.
+    # If the node exceeded the pod's memory limit, the kernel would kill the engine too.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
-    """Returns the default pool size of the private node of an engine that runs on `gpus` GPUs.
+    """Returns the default DRAM size of a private node, a store process that serves one engine.
 
-    The target is twice `cache_bytes`. All private nodes together get at most half of the spare
-    memory, in proportion to their GPUs. A low GPU memory `utilization` suggests that several
-    engines share each GPU, and reduces the share.
+    The target is twice `cache_bytes`. The upper limit is half of the available memory, divided
+    among the engines by their number of GPUs. A low GPU memory `utilization` lowers the limit,
+    since it suggests that several engines share each GPU.
     """
     engines = max(1, int(1 / utilization))
     shares = [

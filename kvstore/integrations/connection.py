@@ -25,7 +25,7 @@ from kvstore.spec import CHECK_MODEL
 from kvstore.types import Status, Statuses
 
 TIMEOUT_S: Final = 5.0  # The timeout allows for a batch of hundreds of MiB.
-# Lookups run off the engine's scheduler thread, so waiting costs less than a false miss would.
+# Lookups can afford a long timeout, because they do not block the engine's scheduler thread.
 MATCH_TIMEOUT_S: Final = 1.0
 REPEAT_S: Final = 60.0  # Two warnings of the same kind are at least this far apart.
 _NO_FAILURE: Final = bytes([Status.OK, Status.EXISTS, Status.MISS])
@@ -51,7 +51,7 @@ class Connection:
             raise NodeRefused(_with_advice(str(error))) from None
 
     def probe(self) -> kvstore.Store:
-        """Connects under a placeholder namespace, for use before the engine's own is known.
+        """Connects under a placeholder namespace, for use until the engine's namespace is known.
 
         Raises the same errors as `connect`.
         """
@@ -73,16 +73,19 @@ class Connection:
         return usage.pool_bytes + usage.ssd_capacity_bytes
 
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
-        """Reports the settings (`facts`) behind a namespace to the store, for `kvstore explain`.
+        """Sends the store the settings that were hashed into a namespace, for `kvstore explain`.
 
-        Keep the returned Store open, so that a store that starts later gets the report too. Raises
-        the same errors as `connect`.
+        Keep the returned client open, so that it can still send the settings if the server starts
+        later. Raises the same errors as `connect`.
         """
         return self.connect(facts_spec(spec, facts), connections=1)
 
 
 def _with_advice(message: str) -> str:
-    """Adds a hint to errors that suggest `token=`, which an adapter's user cannot pass."""
+    """Mentions KVSTORE_TOKEN_FILE in an error message that suggests the `token=` argument.
+
+    The user of an engine adapter has no way to pass that argument.
+    """
     return (
         f"{message} (an adapter reads KVSTORE_TOKEN_FILE)" if _OF_TOKEN.search(message) else message
     )
@@ -105,7 +108,7 @@ class Throttle:
         self._next_s: dict[str, float] = {}
 
     def due(self, kind: str) -> bool:
-        """Returns whether a message of this kind may be logged now, and if so starts its pause."""
+        """Returns whether this kind of message may be logged now, and if so counts it as logged."""
         with self._lock:
             now = time.monotonic()
             if now < self._next_s.get(kind, now):
@@ -124,7 +127,7 @@ class Warnings:
 
     def say(self, kind: str, message: str) -> None:
         """Logs a warning, unless one of the same kind was logged within the last minute."""
-        # Token errors are throttled separately, so that outage warnings do not hide them.
+        # Authentication errors get their own rate limit, so outage warnings cannot hide them.
         if (advised := _with_advice(message)) != message:
             kind, message = "token", advised
         if self._throttle.due(kind):

@@ -23,15 +23,17 @@ from kvstore.types import KEY_BYTES
 
 ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
-# Up to an eighth of `blocks_max` absent blocks stay tracked, since a replica may still arrive.
+# Blocks that are missing from this host stay tracked, because a replica may still arrive.
+# The number of tracked blocks that are missing is limited to `blocks_max // ABSENT_SHARE`.
 ABSENT_SHARE: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class Block:
-    """A tracked block, with its current tier and the tier that was last reported for it.
+    """A tracked block, with its current storage tier and the tier that was last reported for it.
 
-    `keys` holds the concatenated keys of all its shards. Only the caller uses `about` and `index`.
+    `keys` concatenates the block's keys for all ranks. The fields `about` and `index` hold the
+    caller's own data.
     """
 
     name: Hashable
@@ -42,12 +44,15 @@ class Block:
     reported_tier: int = ABSENT
 
     def chains(self) -> set[bytes]:
-        """Returns the block's chain hashes, which are its keys without the shard suffix."""
+        """Returns the block's keys without their last bytes, which identify the rank."""
         return {self.keys[at : at + CHAIN_BYTES] for at in range(0, len(self.keys), KEY_BYTES)}
 
 
 class HostBlocks:
-    """Tracks up to `blocks_max` blocks. Beyond that, the oldest are reported as absent."""
+    """Tracks which storage tier of this host holds each block.
+
+    When there are more than `blocks_max` blocks, the oldest are dropped and reported as not stored.
+    """
 
     def __init__(self, store: kvstore.Store, blocks_max: int = BLOCKS_MAX) -> None:
         self._store, self._blocks_max = store, blocks_max
@@ -56,10 +61,10 @@ class HostBlocks:
         # `_absent` and `_unsure` are dicts that serve as ordered sets.
         self._absent: dict[Block, None] = {}
         self._unsure: dict[Block, None] = {}
-        # Blocks wait here until their tier change is reported, even if no longer tracked.
+        # These blocks have an unreported tier change, and some may no longer be in `_blocks`.
         self._unreported: dict[Hashable, Block] = {}
         self._answers = True
-        # After a node joins or leaves, absent blocks stay tracked because they may come back.
+        # After a node joins or leaves, missing blocks stay tracked because they may reappear.
         self._resyncing = False
 
     def __len__(self) -> int:
@@ -83,7 +88,7 @@ class HostBlocks:
         self._unsure[block] = None
 
     def touch(self, names: Iterable[Hashable]) -> None:
-        """Marks the named blocks as most recently added.
+        """Marks the named blocks as the newest, so that a full table drops them last.
 
         To save time, this is skipped while the table is at most half full.
         """
@@ -101,7 +106,10 @@ class HostBlocks:
         self._set_tier(block, ABSENT)
 
     def forget_all(self) -> None:
-        """Stops tracking all blocks and marks them absent, for when none can be loaded any more."""
+        """Stops tracking all blocks, and reports them as no longer stored.
+
+        Call this when the engine can no longer load any of them.
+        """
         for block in list(self._blocks.values()):
             self._forget(block)
 
@@ -147,7 +155,7 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        # After an outage, a cheap empty query checks the node before all keys are gathered.
+        # After an outage, an empty query tests the connection before the full query is built.
         if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)

@@ -30,7 +30,7 @@ from kvstore.integrations.options import AdapterOptions
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# Queued tasks must expire before LMCache may reuse their buffers, by default after 300 s.
+# A queued task expires after this long, well before LMCache reuses its buffers (300 s by default).
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -55,7 +55,7 @@ class KvstoreL2Connector:
         )
         self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
-        # The adaptive eviction policy needs each chunk's prefix, which LMCache's saves omit.
+        # LRU is used, since adaptive eviction needs a chunk's prefix and LMCache does not pass it.
         self._store._native.evict_by_lru()
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
@@ -76,7 +76,7 @@ class KvstoreL2Connector:
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
-            # LMCache lists a prompt's chunks in order, so the store evicts the last ones first.
+            # LMCache passes chunks in prompt order, which lets the store evict the suffix first.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))
@@ -86,7 +86,7 @@ class KvstoreL2Connector:
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
-            # A batch may mix several requests, so it is not counted as a single prefix.
+            # A batch may mix several requests, so the hit statistics count each key separately.
             self._store._count_lookup(keys, held, chain=False)
             return held
 
@@ -96,7 +96,7 @@ class KvstoreL2Connector:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
-            # A chunk shorter than its buffer has the wrong shape and would leave stale bytes.
+            # A chunk that does not fill its buffer has the wrong shape, so its load must fail.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
@@ -137,9 +137,10 @@ class KvstoreL2Connector:
     def _call_for_allowed(
         self, call: Callable[..., list[bool]], keys: Sequence[str], *buffers: Sequence[memoryview]
     ) -> list[bool]:
-        """Runs `call` on the keys that satisfy "require_salt", and returns False for the others.
+        """Runs the `call` function on the allowed keys, and returns False for each other key.
 
-        Each key is checked separately because LMCache batches the chunks of several requests.
+        With the "require_salt" option, only keys that have a cache salt are allowed. Each key is
+        checked separately because LMCache batches the chunks of several requests.
         """
         allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
         if all(allowed):

@@ -35,10 +35,10 @@ CONNECTION_NAMES: Final = (
 
 
 class AdapterOptions:
-    """Gives type-checked access to the options in `given`.
+    """Gives type-checked access to an engine adapter's options.
 
-    `where` names their place in the engine's configuration, for error messages. `own` lists the
-    options that the adapter accepts in addition to the connection options.
+    The `where` argument names the section of the engine's configuration, for error messages. The
+    `own` argument lists the options that the adapter accepts in addition to the connection options.
     """
 
     def __init__(self, given: Mapping[str, Any], where: str, own: Collection[str] = ()) -> None:
@@ -63,7 +63,10 @@ class AdapterOptions:
         return value
 
     def _number(self, name: str, default: float) -> float:
-        """Reads a number, also from a string, which templates and environment variables produce."""
+        """Reads a numeric option.
+
+        Strings are accepted too, because templates and environment variables produce them.
+        """
         if not isinstance(value := self.given.get(name, default), bool):
             with contextlib.suppress(TypeError, ValueError, OverflowError):
                 return float(value)

@@ -24,7 +24,8 @@ from kvstore.config import StoreOptions
 from kvstore.errors import NodeUnavailable
 from kvstore.finalize import Finalizer
 
-_START_S: Final = 120.0  # Startup can take this long because a large SSD tier is read first.
+# The startup timeout is long because the node may have to scan a large SSD tier.
+_START_S: Final = 120.0
 _SAVE_S: Final = 20.0  # At shutdown, the node has this long to write its pool to the SSD tier.
 _DETACH: Final = """
 import os, runpy
@@ -85,11 +86,11 @@ class _Run:
     """Owns one node process, and stops it on garbage collection or at interpreter exit."""
 
     def __init__(self, flags: list[str]) -> None:
-        # Variables such as KVSTORE_MASTER are meant for other nodes of this host.
+        # The node must not inherit variables such as KVSTORE_MASTER, which configure other nodes.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KVSTORE_")}
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
         with contextlib.ExitStack() as stack:
-            # The log goes to a file, since writing to a dead engine's pipe would abort shutdown.
+            # The node logs to a file, since a pipe would break when the engine exits first.
             self._log, self._log_read = stack.enter_context(tempfile.TemporaryFile()), 0
             starter = subprocess.Popen(
                 [sys.executable, "-c", _DETACH, "node", *flags],
@@ -124,7 +125,8 @@ class _Run:
     def read_log(self, *, again: bool = False) -> list[str]:
         """Returns the node's log lines since the last call.
 
-        With `again`, it reads from the start of the log and leaves the read position unchanged.
+        With `again=True`, it reads from the start of the log and leaves the read position
+        unchanged.
         """
         text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]

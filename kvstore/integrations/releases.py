@@ -31,11 +31,11 @@ def minor_of(version: str) -> Minor:
 
 @dataclass(frozen=True, slots=True)
 class Releases:
-    """The range of minor releases of `engine` that `adapter` is tested with.
+    """The range of an engine's minor releases that an adapter is tested with.
 
-    Releases up to `shared_until` keep their namespace from kvstore 0.3.0. Releases up to
-    `literal_until` keep the keys of kvstore 0.4.0, which also depend on unused weight files and on
-    how a dtype is spelled.
+    Two fields keep old block keys valid. Engine releases up to `shared_until` share one namespace,
+    as in kvstore 0.3.0. For releases up to `literal_until`, keys also depend on unused weight files
+    and on how a dtype is spelled, as in kvstore 0.4.0.
     """
 
     adapter: str
@@ -75,14 +75,17 @@ class Releases:
         )
 
     def is_literal(self, version: str) -> bool:
-        """Returns whether this version's keys depend on unused weight files and dtype spelling."""
+        """Returns whether this engine version computes block keys as kvstore 0.4.0 did.
+
+        Those keys also depend on unused weight files and on how a dtype is spelled.
+        """
         return minor_of(version) <= self.literal_until
 
     def namespace_facts(self, version: str) -> list[str]:
-        """Returns the version strings to hash into the namespace.
+        """Returns the engine version strings to hash into the namespace.
 
-        A development build uses its full version, because it is numbered after the last release but
-        may be closer to the next one.
+        A development build is identified by its full version string, because it carries the
+        previous release's number but may behave like the next release.
         """
         if ".dev" in version:
             return [f"{self.engine} {version}"]
@@ -117,9 +120,10 @@ def unknown_settings(
 
 
 def _text(value: Any) -> str:
-    """Formats a value so that equal values give the same text in every process.
+    """Formats a setting's value so that equal values give the same text in every process.
 
-    A `repr` that contains a memory address differs between processes, which only prevents sharing.
+    The exception is a value whose `repr` contains a memory address. That is safe, because engines
+    with different texts merely share no KV.
     """
     if isinstance(value, enum.Enum):
         return _text(value.value)

@@ -28,7 +28,7 @@ from kvstore import KVGroup, Span
 from kvstore.errors import InvalidArgument
 from kvstore.paged.groups import GroupKeys
 
-# Each pipeline split costs one connection per process and one prefix match per request.
+# Each entry of "pipeline_splits" adds a connection per process and a prefix match per request.
 SPLITS_MAX: Final = 4
 _OPTION: Final = '"pipeline_splits"'
 
@@ -47,15 +47,18 @@ class HeldGroup:
 
     @property
     def family(self) -> tuple[int, KVGroup]:
-        """Returns the page table and per-layer KV format, which are equal under every split."""
+        """Returns the group's page table index and per-layer KV format.
+
+        Neither depends on how the model is divided into pipeline stages.
+        """
         return self.table, _resized(self.group, len(self.layers), 1, "")
 
 
 @dataclass(frozen=True, slots=True)
 class SplitLoad:
-    """The part of a hit that is loaded from another pipeline split.
+    """The blocks of a hit that were saved by engines with a different pipeline-parallel layout.
 
-    `split` is an index into the list of other splits.
+    `split` is the index of that layout, not counting this engine's own layout.
     """
 
     split: int
@@ -64,7 +67,7 @@ class SplitLoad:
 
 
 def group_name(layers: Sequence[str]) -> str:
-    """Hashes the layer names, so that other layers or another order give another namespace."""
+    """Hashes a KV group's layer names, so the namespace depends on the layers and their order."""
     return hashlib.sha256("\n".join(layers).encode()).hexdigest()[:16]
 
 
@@ -77,9 +80,10 @@ def _resized(group: KVGroup, layers: int, wanted: int, name: str) -> KVGroup:
 
 
 def read_splits(given: object, num_layers: int) -> list[tuple[int, ...]]:
-    """Parses "pipeline_splits" into the layer count per stage of each split.
+    """Parses the "pipeline_splits" option, which lists pipeline-parallel layouts.
 
-    Raises InvalidArgument.
+    Each layout is returned as a tuple with the number of layers in each stage. Raises
+    InvalidArgument.
     """
     if not isinstance(given, list) or len(given) > SPLITS_MAX:
         raise InvalidArgument(
@@ -130,10 +134,10 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 
 
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
-    """Parses each layer's index from its name.
+    """Parses each layer's index from its name, and checks that the indices ascend.
 
-    The indices must be ascending, because the namespace of a single full-attention group does not
-    cover the layer order.
+    If a model has only one full-attention KV group, its block keys do not depend on the layer
+    order, so a different order would go unnoticed.
     """
     numbers = [-1]
     for name in names:
@@ -148,9 +152,9 @@ def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
 
 
 def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
-    """Returns the argument of `register_groups` for the groups of another pipeline split.
+    """Returns this worker's KV memory, grouped as in another pipeline-parallel layout.
 
-    `views` maps layer names to this worker's KV memory.
+    `views` maps layer names to that memory. The result is passed to `register_groups`.
     """
     return {
         number: [views.get(name) for name in held.layers]
@@ -163,7 +167,7 @@ def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dic
 
 
 class Splits:
-    """Holds the scheduler's store for each pipeline split, starting with the engine's own."""
+    """Holds one store client per pipeline-parallel layout, with this engine's layout first."""
 
     def __init__(
         self, stores: Sequence[kvstore.Store], groups: Sequence[Sequence[HeldGroup]]
@@ -176,10 +180,11 @@ class Splits:
     def match_async(
         self, keys: Sequence[kvstore.Keys], *, again: bool = False
     ) -> PendingSplitMatch:
-        """Starts matching a prompt in all splits. `keys` holds its block keys for each store.
+        """Starts a prefix match under every pipeline-parallel layout.
 
-        Unless `again` is set, the combined hit is counted once in the hit statistics of the
-        engine's own namespace.
+        `keys` holds the prompt's block keys for each layout. The combined result counts as one
+        lookup in this engine's hit statistics. Pass `again=True` for a repeated match, which is not
+        counted.
         """
         pending = [
             store.match_groups_async(chain, again=True, gaps=True)
@@ -190,7 +195,7 @@ class Splits:
 
 @dataclass(slots=True)
 class PendingSplitMatch:
-    """A prefix match across all pipeline splits, with the same interface as `PendingMatch`."""
+    """A running prefix match across all pipeline-parallel layouts, used like `PendingMatch`."""
 
     splits: Splits
     keys: Sequence[kvstore.Keys]
@@ -202,7 +207,7 @@ class PendingSplitMatch:
         return all(each.done() for each in self.pending)
 
     def wait(self) -> SplitMatch:
-        """Returns the combined match of all splits. Raises what `PendingMatch.wait` raises."""
+        """Waits for all prefix matches and combines them. Raises like `PendingMatch.wait`."""
         match = SplitMatch(self.splits, self.keys, [each.wait() for each in self.pending])
         if self.counts:
             self.counts = False
@@ -211,10 +216,10 @@ class PendingSplitMatch:
 
 
 class SplitMatch(kvstore.GroupMatch):
-    """The combined result of matching a prompt in all pipeline splits.
+    """The combined result of looking up a prompt under several pipeline-parallel layouts.
 
-    `longest` considers the blocks of every split. `spans` returns the blocks to load from the
-    engine's own split, which is preferred, and `other_loads` returns the rest.
+    `longest()` considers the blocks of every layout. `spans()` returns the blocks that are stored
+    under this engine's layout, and `other_loads()` returns the remaining blocks.
     """
 
     def __init__(
@@ -230,7 +235,11 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Returns for each block the first split that stores all of the family's layers, or -1."""
+        """Chooses for each block the pipeline-parallel layout to load it from, or -1 for a miss.
+
+        `family` identifies a set of layers with the same page table and KV format. The first layout
+        that stores all of those layers is chosen.
+        """
         held = np.array(
             [
                 np.all([match.writers(group) for group in self._groups_of(split, family)], axis=0)
@@ -242,15 +251,15 @@ class SplitMatch(kvstore.GroupMatch):
     def spans(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[Span]:
-        """Works like `GroupMatch.spans`, but omits the blocks that come from other splits."""
+        """Like `GroupMatch.spans`, but only for blocks saved with this engine's pipeline layout."""
         return list(self._spans_from(0, super().spans(tokens, tables, computed=computed)))
 
     def other_loads(
         self, tokens: int, tables: Sequence[Sequence[int]], *, computed: int = 0
     ) -> list[SplitLoad]:
-        """Returns the parts of a hit that must be loaded from other pipeline splits.
+        """Returns the loads for blocks that were saved with other pipeline-parallel layouts.
 
-        As in `spans`, `tables` has one page table for each of the engine's own groups.
+        `tables` has one page table for each of this engine's KV groups.
         """
         needed = super().spans(tokens, tables, computed=computed)
         return [
@@ -260,10 +269,10 @@ class SplitMatch(kvstore.GroupMatch):
         ]
 
     def _spans_from(self, split: int, needed: Sequence[Span]) -> Iterator[Span]:
-        """Yields the parts of the `needed` spans that are loaded from `split`.
+        """Yields the block ranges in `needed` that come from pipeline-parallel layout `split`.
 
-        One span per layer family is enough, since its groups all need the same blocks in the same
-        pages.
+        KV groups with the same page table and KV format need the same blocks, so only one such
+        group is examined.
         """
         for family, span in {self._families[0][span.group]: span for span in needed}.items():
             served = self._sources[family][span.first : span.end] == split

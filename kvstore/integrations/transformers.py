@@ -45,7 +45,7 @@ _OWN_CACHE: Final = (
     *("past_key_values", "cache_implementation", "assistant_model", "prompt_lookup_num_tokens"),
     *("assistant_early_exit", "custom_generate", "token_healing", "prefill_chunk_size"),
     "use_mtp",
-    # The returned attentions and hidden states would be missing the cached tokens.
+    # These outputs are unsupported, because they would omit the tokens loaded from the cache.
     *("output_attentions", "output_hidden_states"),
 )
 
@@ -121,7 +121,7 @@ class PrefixCache:
         # Token types change the KV, because GPT-2 adds an embedding for them.
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        # This salt avoids KV that kvstore 0.2.0 may have stored with wrong positions.
+        # kvstore 0.2.0 may have stored wrong KV for models with position offsets, so use new keys.
         if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
@@ -205,7 +205,10 @@ def _tensors_of(past: Any) -> list[Any]:
 
 
 def _place_of(model: Any) -> str:
-    """Describes the model's dtype, device and autocast state, which determine those of its KV."""
+    """Returns the model's dtype, device and autocast state as text.
+
+    Together they determine the dtype and device of the KV tensors.
+    """
     kind = model.device.type
     cast = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
     under = f" under autocast to {torch.get_autocast_dtype(kind)}" if cast else ""
@@ -264,7 +267,11 @@ def _forget_offsets(model: Any) -> bool:
 
 
 def _keeps_state(model: Any) -> bool:
-    """Returns whether running an unrelated sequence in between changes a sequence's KV."""
+    """Returns whether the model keeps state outside its KV cache.
+
+    The test interrupts one sequence to run an unrelated one, and checks whether the first
+    sequence's KV changes.
+    """
 
     def compute(tokens: range, past: Any) -> Any:
         with torch.no_grad():
@@ -342,7 +349,7 @@ def _looks_padded(input_ids: Any, model: Any, setting: Callable[[str], Any]) -> 
 
     def tokens(name: str) -> set[int]:
         value = setting(name)
-        # `generate` fills unset fields of a passed generation_config from the model's.
+        # As in `generate`, an unset field falls back to the model's own generation_config.
         if value is None:
             value = getattr(model.generation_config, name, None)
         return set() if value is None else set(torch.as_tensor(value).flatten().tolist())
@@ -363,7 +370,7 @@ def _fingerprint(model: Any) -> bytes:
             raise InvalidArgument(f"{name} is offloaded, so the weights cannot be fingerprinted")
         digest.update(f"{name} {weight.dtype} {tuple(weight.shape)}".encode())
         flat = weight.detach().reshape(-1)
-        # An odd stride spreads the samples across the columns.
+        # The stride is odd so that the samples do not all fall into one column of the matrix.
         sample = flat[:: len(flat) // _SAMPLES | 1]
         samples.setdefault((weight.device, weight.dtype), []).append(sample)
     for alike in samples.values():

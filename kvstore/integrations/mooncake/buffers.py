@@ -81,7 +81,8 @@ class Buffers:
 def _cpu_can_read(address: int) -> bool:
     """Returns whether the address is mapped as readable in this process.
 
-    CUDA reserves GPU addresses without access rights, while pinned and managed memory is readable.
+    This distinguishes GPU memory, which CUDA maps without read permission, from pinned and managed
+    memory.
     """
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         span, rights, _ = line.split(maxsplit=2)

@@ -15,7 +15,7 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# The client remembers for this long that a node has no SSD, as no node restarts that quickly.
+# The answer that a node has no SSD is cached for this long, which is less than a restart takes.
 USAGE_S: Final = 0.25
 
 
@@ -31,9 +31,10 @@ class Nodes:
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Returns the fields of an `UpsertView`, and an id of the current node list.
+        """Queries the nodes before an upsert, and returns (`UpsertView` fields, node list id).
 
-        A standalone node is not asked whether it holds the keys, because the put will report that.
+        A standalone node is not asked whether it holds the keys, because the upsert's put will
+        reveal that.
         """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
@@ -45,28 +46,32 @@ class Nodes:
         return (False, True, False, False), 0
 
     def check(self, blocks: list[Any]) -> None:
-        """Raises if the upsert's put would be refused, or its removal would miss a node."""
+        """Checks that an upsert can go ahead, before it removes the old values.
+
+        Raises if the new values would be refused, or if a node is unreachable.
+        """
         self._native.check_lengths(sources(self._spec, blocks, len(blocks), 0))
         self._native.check_nodes()
 
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
-        """Removes the keys from all nodes.
+        """Removes the keys from all nodes, and returns a pair.
 
-        Returns an id of the set of nodes that were reached, and for each key whether it had a hard
-        pin.
+        The first element identifies the set of nodes that were reached. The second says for each
+        key whether it had a hard pin.
         """
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
-        """Increments the counter by which nodes detect that they have missed an upsert.
+        """Increments the upsert counter, which lets a node detect that it has missed an upsert.
 
-        Returns False if the node list has changed since `look` returned the id `listed`.
+        The `listed` argument is the node list id from `look()`. Returns False if the node list has
+        changed since that call.
         """
         return self._native.raise_upsert_counter(listed)
 
     def disputed(self, keys: Any, reached: int | None) -> list[bool]:
         """Returns, for each key, whether two nodes may hold conflicting values.
 
-        `reached` is the id that `remove` returned, or None if nothing was removed.
+        The `reached` argument is the node set id from `remove()`, or None if nothing was removed.
         """
         return self._native.disputed(keys, reached)

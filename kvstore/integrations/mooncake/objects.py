@@ -42,13 +42,15 @@ NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
 _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
-# Object sizes are guessed only up to this limit, since copying then costs more than round trips.
+# To save round trips, a get of unknown size first tries a buffer of up to this many bytes.
+# For objects above 1 MiB, copying costs more than the round trips that learn the size.
 GUESS_BYTES_MAX: Final = 1 << 20
-# A removal waits at most this long for the master, to which nodes report every 10 ms.
+# After removing objects, the client waits at most this long for the master's index to drop them.
+# The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
 SOFT_PIN_MS_MAX: Final = 2**42  # With this cap, the duration in nanoseconds fits into 63 bits.
-# At nodes before 0.5, the client limits its soft pins to this fraction of the pool.
+# If a node is older than release 0.5, the client soft-pins at most this fraction of its memory.
 SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -109,7 +111,7 @@ class Objects:
         self.warnings.connected(self.store, "Mooncake's objects")
         self._guess_bytes = 4096
         self._lock = threading.Lock()  # The lock guards the fields below.
-        # Puts use one connection for each combination of replica count and local placement.
+        # The connections for puts are keyed by (replica count, whether to prefer the local node).
         self._writers = {(1, False): self.store}
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
@@ -126,10 +128,10 @@ class Objects:
                 store.close()
 
     def batched(self, call: Callable[[slice], list[int]], first: int, end: int) -> list[int]:
-        """Runs `call` on the items [first, end), and returns a status code for each.
+        """Runs `call` on the slice [first, end) of a batch, and returns a status code per object.
 
-        kvstore rejects a whole batch for one invalid item, whereas Mooncake rejects only that item.
-        A rejected batch is therefore bisected to isolate the invalid items.
+        kvstore rejects a whole batch if one object is invalid, whereas Mooncake rejects only that
+        object. A rejected batch is therefore bisected to isolate the invalid objects.
         """
         if first == end:
             return []
@@ -161,7 +163,7 @@ class Objects:
 
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
-            # Failed removals are retried first, or a returning node would restore the old value.
+            # A key whose removal failed is removed again first, or its old value could reappear.
             if self._pending_removals:
                 self._remove([name for name in names[part] if name in self._pending_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
@@ -175,15 +177,15 @@ class Objects:
         return not fault
 
     def nodes(self, config: ReplicateConfig) -> Nodes:
-        """Returns the `Nodes` of the connection that is used for puts with `config`."""
+        """Picks the connection that puts with `config` use, and returns its `Nodes` wrapper."""
         writer = self._writer(config)
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Refreshes the main connection's location cache after an upsert on another connection.
+        """Looks up keys on the main connection after another connection has upserted them.
 
-        Otherwise the cache would still list the keys as absent, and the next put would not check
-        for an existing value.
+        Otherwise the main connection's cache would still say that the keys do not exist, and its
+        next put would not check for an existing value.
         """
         if nodes is not self._nodes[self.store]:
             self.store.exists(names)
@@ -281,7 +283,7 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # `Store.unpin` is avoided, since it would end a hard pin if the soft pin was refused.
+            # `unpin_own` is used because `Store.unpin` could release the object's hard pin.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
@@ -297,9 +299,9 @@ class Objects:
     def look_up(self, keys: Sequence[Key]) -> list[int]:
         """Works like `exists`, and also counts missing objects in the hit statistics.
 
-        Callers only get objects that exist, so misses are counted here and hits are counted by the
-        get. A missing key counts once until it is stored, because callers poll for it or check
-        again before a put.
+        Misses must be counted here, because callers never call `get` for an object that does not
+        exist. Hits are counted by `get`. Callers often check the same key repeatedly, so a key
+        counts as only one miss until it is stored.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -335,9 +337,9 @@ class Objects:
         return result
 
     def _lease(self, names: list[Key]) -> kvstore.Hit:
-        """Leases the objects up to the first missing one, in order to learn their lengths.
+        """Takes read leases on the objects to learn their lengths, stopping at the first miss.
 
-        Unlike a prefix match, this does not count as a hit.
+        Unlike a prefix match, this call is not counted in the hit statistics.
         """
         store = self.store
         leases = store._native.lookup(store._resolve(names)[0], 0, True)
@@ -384,7 +386,7 @@ class Objects:
         left = [i for i, code in enumerate(held) if code == 1]
         self._count_misses([name for name, code in zip(names, held, strict=True) if code == 0])
         try:
-            # Object lengths come from a lease, and each lease stops at the first missing key.
+            # `_read_run` stops at the first missing key, so it is repeated for the rest.
             while left:
                 run = self._read_run([names[i] for i in left[:BATCH_MAX]])
                 for i, value in zip(left, run, strict=False):
@@ -417,7 +419,7 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            # After a failover, the read may have returned a shorter value from an upsert.
+            # A read that fails over to another node may find a newer, shorter value there.
             del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
@@ -468,7 +470,7 @@ class Objects:
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # Keys that were not found are awaited too, since the index may still list them.
+            # The master's index may list even keys that no node had, so the wait covers all keys.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
@@ -492,12 +494,12 @@ class Objects:
     def remove_everywhere(self, names: list[Key], nodes: Nodes) -> tuple[int, list[bool]]:
         """Removes the objects from every node, and returns the result of `Nodes.remove`.
 
-        The master's index may still list them afterwards. Raises KvstoreError.
+        The master's index may still list the objects afterwards. Raises KvstoreError.
         """
         reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._pending_removals.difference_update(names)
-            # A leftover soft pin would, on expiry, end the hard pin of a later put.
+            # The soft pins are dropped, since their expiry could unpin a later put of the key.
             self._soft_pins.forget(names)
         return reached, was_pinned
 
@@ -534,10 +536,13 @@ class Objects:
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
-    # A plain loop is faster than numpy here, because the preceding copy has flushed the CPU caches.
+    # The CPU caches are cold after a transfer, which makes a plain loop faster than numpy here.
     return [code_of[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:
-    """Returns the key text for regex matching, without the hash inside a shortened key."""
+    """Returns a block name as text for regex matching.
+
+    The name of an overlong key contains a hash, which is stripped so that no pattern matches it.
+    """
     return _DIGEST.sub("\0", name if isinstance(name, str) else name.decode(errors="replace"))

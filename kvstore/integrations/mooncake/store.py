@@ -32,7 +32,8 @@ from kvstore.integrations.options import AdapterOptions
 
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
-# A `_Write` is a put or upsert function, which gets None as blocks if the list lengths differ.
+# A `_Write` is a put or upsert function that takes (keys, values, config).
+# A `_Write` gets None for the values if the user's argument lists differ in length.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
@@ -144,9 +145,10 @@ class MooncakeDistributedStore:
         return self._buffers.unregister(int(buffer_ptr))
 
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
-        """Returns a list of buffers for each object, or None unless there are `count` rows.
+        """Converts the addresses and sizes of `count` objects into one buffer list per object.
 
-        An object whose address and size lists differ in length gets an empty list.
+        Returns None if `addresses` or `sizes` does not have `count` entries. An object whose
+        address and size lists differ in length gets an empty list.
         """
         if not count == len(addresses) == len(sizes):
             return None
@@ -334,7 +336,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # A short object is KV of the wrong shape and must fail, or connectors would count a hit.
+        # An object that does not fill its buffers is KV of the wrong shape, so its read must fail.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -401,7 +403,7 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         if len(keys) != len(values):
             return [INVALID] * len(keys)
-        # An invalid tensor becomes an empty item, which fails without failing the whole batch.
+        # An invalid tensor is passed on as an empty list, so that only its own key fails.
         return write(
             keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
         )
@@ -502,7 +504,7 @@ class MooncakeDistributedStore:
         ]
 
     # ---- remove
-    # Removals ignore `force`, because a reader keeps its leased bytes even after a removal.
+    # `force` is ignored, because kvstore can safely remove an object that is being read.
 
     def remove(self, key: Key, force: bool = False) -> int:
         return self.batch_remove([key])[0]
@@ -526,7 +528,7 @@ def _write_parts(
     write: _Write, key: Key, parts: Sequence[Any], config: ReplicateConfig | None
 ) -> int:
     views = [view for part in parts if (view := memoryview(part)).nbytes]
-    # As in Mooncake, writing only empty parts succeeds and stores nothing.
+    # If every buffer in `parts` is empty, the call succeeds and stores nothing, as in Mooncake.
     return write([key], [views], config)[0] if views else OK
 
 

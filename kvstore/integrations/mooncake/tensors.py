@@ -103,5 +103,5 @@ def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
-    # Slicing one huge array type keeps ctypes from caching a new type for every size.
+    # ctypes caches a type for every array size, so one huge array type is sliced for all sizes.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

@@ -40,7 +40,7 @@ from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
 # The backend ignores the keys of the extra config that belong to SGLang itself.
-# SGLang usually strips some of its config keys, but not when a decode server offloads KV.
+# The list includes keys that SGLang passes on only when a decode server offloads KV.
 _OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
@@ -57,7 +57,7 @@ class KvstoreHiCache(HiCacheStorage):
     The constructor raises InvalidArgument or NodeRefused.
     """
 
-    # This flag makes every rank of an MLA model save its own heads of the draft model's KV.
+    # With an MLA model, this flag makes SGLang save the draft model's KV on every rank.
     rank_keyed_mha_drafts = True
 
     def __init__(self, storage_config: Any, arguments: Any = None) -> None:
@@ -87,7 +87,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
-        # `_whole` names the pools that are known so far to need every page for a hit.
+        # `_whole` names the pools seen so far in which a hit needs every page of the prefix.
         self._whole = {"kv"}
         # Each load or save sample is a pair of (pages, GiB/s).
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
@@ -114,7 +114,7 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        # Before wire version 4, adaptive eviction would treat each pool as a separate prompt.
+        # Nodes before protocol version 4 use LRU, as they would see each pool as its own prompt.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
@@ -137,7 +137,10 @@ class KvstoreHiCache(HiCacheStorage):
     # ---- reporting prompts to the adaptive eviction policy
 
     def _chains(self, extra_info: Any) -> Chains | None:
-        """Returns the builder of a prompt's block names, or None if this rank reports no prompt."""
+        """Returns a `Chains` object that lists a prompt's blocks for the eviction policy.
+
+        Returns None if this rank should not report the prompt to the policy.
+        """
         if getattr(extra_info, "prefix_keys", None) is None or self._stale():
             return None
         whole = [pages for name, pages in self._pools.items() if name in self._whole]
@@ -152,7 +155,8 @@ class KvstoreHiCache(HiCacheStorage):
     ) -> None:
         """Reports a looked-up prompt to the store's adaptive eviction policy.
 
-        `tails` lists the sliding-window and recurrent-state pages that a hit of `hits` pages loads.
+        `hits` is the hit length in pages. `tails` lists the sliding-window and recurrent-state
+        pages that the hit needs.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = chains.names(extra_info.prefix_keys)[: _CALL_BLOCKS_MAX - 1]
@@ -165,9 +169,9 @@ class KvstoreHiCache(HiCacheStorage):
     def _report_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
         """Reports saved pages to the store's adaptive eviction policy.
 
-        Lookups do not cover generated pages, or new sliding windows and recurrent states. SGLang
-        saves windows and states before the preceding pages, so they are reported with their full
-        prefix.
+        The policy cannot learn from lookups about generated pages, new sliding windows or new
+        recurrent states. SGLang saves a window or state before the pages that precede it, so the
+        policy may not know those pages yet. Such a report therefore lists the whole prefix.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
@@ -202,17 +206,17 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # Adaptive eviction only handles chains, so a window is saved as one, newest page first.
+        # Adaptive eviction needs a block sequence, so a sliding window is saved newest page first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
     def _save(
         self, pages: Pages, keys: list[str], indices: Any, prefix: Sequence[str] | None
     ) -> list[bool]:
-        """Saves pages of one pool, and returns for each whether it is now stored.
+        """Saves pages of one pool, and returns for each page whether it is now stored.
 
-        `prefix` holds the hashes of the preceding pages, or is None if the pages do not form a
-        chain.
+        `prefix` holds the hashes of the prompt's preceding pages. If it is None, the store treats
+        the pages as unrelated to each other.
         """
         if not keys or self._stale() or not pages.block_bytes:
             return [not pages.block_bytes] * len(keys or ())
@@ -236,7 +240,7 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        # If the KV pool holds no bytes, the data is in other pools that this call cannot check.
+        # Some models keep all data outside the "kv" pool, where this call cannot look it up.
         if not pages.block_bytes:
             return 0
         self._report_lookup(keys, extra_info)
@@ -247,7 +251,7 @@ class KvstoreHiCache(HiCacheStorage):
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: list[Any] | None = None, extra_info: Any = None
     ) -> Any:
-        # BLOCK_GROUPS pools hold the same pages in a second form, so a hit never needs them.
+        # BLOCK_GROUPS pools only duplicate other pools' pages, so the lookup skips them.
         others = [t for t in pool_transfers or () if t.hit_policy != PoolHitPolicy.BLOCK_GROUPS]
         names = [PoolName.KV, *(each.name for each in others)]
         windows = [None, *(_window(each) for each in others)]
@@ -256,8 +260,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # Pools with no hit are listed too, or SGLang would trust another rank's hit for them.
-        # In `buffer_only` mode, SGLang never saves a page again that it believes to be stored.
+        # A pool without a hit must report 0, or SGLang would use another rank's hit length.
+        # In `buffer_only` mode, a false hit would keep SGLang from ever saving the missing page.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -271,8 +275,8 @@ class KvstoreHiCache(HiCacheStorage):
     def _counted(self, pools: list[Pages], keys: list[str], hits: int) -> int:
         """Records a lookup in the store's hit statistics, and returns `hits`.
 
-        Each page is counted by its first block. All ranks make the same lookup, so only the first
-        rank records it.
+        A page counts once, even if it is stored as several blocks. All ranks make the same lookup,
+        so only the first rank records it.
         """
         config = self._config
         if config.tp_rank == config.pp_rank == config.attn_cp_rank == 0:
@@ -325,7 +329,7 @@ class KvstoreHiCache(HiCacheStorage):
         chain, skip = _chain(pages, prefix or (), keys)
         try:
             result = self._store.get(chain[skip:], pages.blocks(len(keys), indices))
-            # The prefix is touched too, so that it is not evicted before the pages after it.
+            # The preceding pages are marked as used too, so they outlive the pages just loaded.
             if skip and result.blocks:
                 self._store.touch(chain[: skip + result.blocks])
         except KvstoreError as error:
@@ -368,7 +372,10 @@ class KvstoreHiCache(HiCacheStorage):
 
 
 def _window(transfer: Any) -> int | None:
-    """Returns how many trailing pages of a prefix the pool needs, or None if it needs all."""
+    """Returns how many pages at the end of a prefix a hit must load from the transfer's pool.
+
+    Returns None if a hit needs every page of the prefix.
+    """
     trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
     return max(1, len(transfer.keys or ())) if trailing else None
 

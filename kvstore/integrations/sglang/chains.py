@@ -21,7 +21,8 @@ Tail: TypeAlias = tuple[Pages, Sequence[str]]
 class Chains:
     """Builds the block names of a prompt for one rank.
 
-    `whole` lists the pools from which a hit needs every page, starting with the KV pool.
+    The `whole` argument lists the SGLang pools in which a hit needs every page of the prefix. The
+    KV pool must come first.
     """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
@@ -35,9 +36,10 @@ class Chains:
         return pages.tags_of_ranks if self._shared else pages.tags
 
     def names(self, hashes: Sequence[str], tails: Iterable[Tail] = ()) -> list[str]:
-        """Returns the block names of the pages, followed by those of the windows and states.
+        """Returns the block names of a prompt's pages, then of its sliding windows and states.
 
-        A window's oldest page comes last, because the end of a chain is evicted first.
+        The store evicts from the end of this list, so each sliding window is listed with its oldest
+        page last.
         """
         names = [f"{tag}:{page}" for page in hashes for tag in self._tags]
         for pages, last in tails:

@@ -47,7 +47,7 @@ class Weights:
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # If the server reads no weight files, this field names the flag that is responsible.
+    # This field names the flag, if any, that keeps the server from reading weight files.
     unread_because: str
     context_length: int | None
     load_format: str
@@ -70,7 +70,7 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # An explicit bf16 can count as "auto", since block names already cover the pool's dtype.
+        # A bf16 KV cache is hashed like "auto", since block names include the actual dtype anyway.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
@@ -129,10 +129,10 @@ def model_fields() -> dict[str, Any]:
 
 
 def _sparse_top_k() -> int:
-    """Returns how many tokens sparse attention selects, or 0 for a model without it.
+    """Returns how many tokens sparse attention selects, or 0 if the model has only dense attention.
 
-    Dense attention gives the same result up to that length, so SGLang uses it as the threshold for
-    switching between the two.
+    For shorter sequences, sparse attention selects every token, so SGLang uses dense attention
+    instead.
     """
     from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
     from sglang.srt.runtime_context import process_model_config
@@ -147,9 +147,11 @@ def _sparse_top_k() -> int:
 def updates() -> int:
     """Returns how many weight-update calls SGLang has begun since this function first ran.
 
-    SGLang does not notify storage backends of updates, so this wraps the method that loads weights
-    and the model runner's methods that begin and end an in-place update. The scheduler's own begin
-    and end methods cannot be wrapped, because they are bound before a backend is attached.
+    SGLang does not notify storage backends of weight updates, so its update methods are wrapped
+    with counters.
+
+    In-place updates are counted in the model runner. Wrapping the scheduler's begin and end methods
+    would have no effect, because SGLang takes references to them before it attaches a backend.
     """
     from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
@@ -176,10 +178,11 @@ def _calls(owner: type, name: str) -> int:
 
 
 def lora_facts() -> list[str]:
-    """Returns the ids and content digests of the --lora-paths adapters, for the namespace.
+    """Returns the ids and weight hashes of the LoRA adapters in --lora-paths.
 
-    SGLang's page hash covers only their names and paths, which retraining does not change. An
-    adapter that is loaded or reloaded later gets a random id, so it never shares pages.
+    These go into the namespace, because SGLang's page hash covers only an adapter's name and path,
+    and so would not notice retraining. An adapter that is loaded after startup needs no hash, since
+    its random id prevents sharing.
     """
     from sglang.srt.runtime_context import get_lora
 
@@ -253,7 +256,7 @@ class PoolFacts:
     """The properties of a host pool, other than its sizes, that determine a page's bytes."""
 
     formats: tuple[object, ...]  # The `repr` of these values is hashed into the block names.
-    page_tokens: int  # One page key covers this many token slots, summed over all ranks.
+    page_tokens: int  # A page holds this many tokens, counted across all ranks.
     replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
     splits_tokens: bool  # If true, decode context parallelism splits the tokens among ranks.
     splits_layers: bool  # If true, context parallelism splits the layers among ranks.
@@ -273,7 +276,10 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """Reads a pool attribute that is required for the type `kind` and optional otherwise."""
+        """Reads an attribute of the pool, with `otherwise` as the default value.
+
+        If the pool's type is exactly `kind`, a missing attribute raises instead.
+        """
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):

@@ -70,7 +70,8 @@ class Pages:
             meta = self._pool.get_split_heads_page_buffer_meta(indices, self.split)
         else:
             meta = self._pool.get_page_buffer_meta(indices)
-        return meta or ([], [])  # A pool that only assigns page numbers has no memory ranges.
+        # Some pools only hand out page numbers and hold no data, so they report no memory ranges.
+        return meta or ([], [])
 
     def _view(self) -> npt.NDArray[np.uint8] | None:
         """Returns a `layer_first` pool as an array with the axes (page, layer, K or V, byte).
@@ -114,7 +115,7 @@ class Pages:
         return [pieces[first : first + step] for first in range(0, len(pieces), step)]
 
     def whole(self, flags: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
-        """Returns for each page whether the flag is set for all of its blocks."""
+        """Takes one flag per block, and returns for each page whether all its flags are set."""
         return np.asarray(flags.reshape(-1, self.split).all(axis=1))
 
 

@@ -23,7 +23,8 @@ _renamed: Final = ContextVar("kvstore_renamed", default=False)
 def register() -> None:
     """Installs the hooks. SGLang calls this in every process, even if kvstore is not used.
 
-    An untested SGLang release is not patched, and therefore refuses the backend under DCP.
+    An untested SGLang release gets no hooks, so it cannot use kvstore with decode context
+    parallelism.
     """
     if minor_of(sglang_version()) == SGLANG.newest:
         hook_attachment(_attach, _create)

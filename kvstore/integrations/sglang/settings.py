@@ -37,7 +37,7 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
     # If this flag is unset, the draft model uses the target model's setting.
     draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
-    # The number of GPU experts matters only if the others load weights from `kt_weight_path`.
+    # Moving experts to the CPU changes the KV only if they load weights from `kt_weight_path`.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
@@ -45,13 +45,16 @@ def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
 def separating_by_model(
     values: Mapping[str, Any], model: Callable[[], Mapping[str, Any]]
 ) -> set[str]:
-    """Returns the arguments in NEUTRAL that are set and do affect this particular model's KV."""
+    """Returns the server arguments that usually leave the KV unchanged but affect this model's KV.
+
+    Only arguments that are set are returned.
+    """
     found = set()
     # In Gemma, only some backends, such as Triton, let image tokens attend to later tokens.
     backends = set(filter(values.get, ("attention_backend", "prefill_attention_backend")))
     if backends and "gemma" in model()["model_type"] and model().get("vision_config"):
         found |= backends
-    # Engram layers derive their table of tokens from the tokenizer.
+    # The tokenizer affects an Engram model's KV, because its layers build a token table from it.
     if values["tokenizer_path"] not in (None, values["model_path"]) and "engram" in str(model()):
         found.add("tokenizer_path")
     return found
@@ -217,7 +220,7 @@ _INERT: Final = _names(
     num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
     """,
     # These arguments control how weights are fetched, verified or exported.
-    # Weights from a cache daemon or remote instance are refused unless "weights" names them.
+    # If the weights come from another process, the user must set the "weights" option.
     """
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
     engine_info_bootstrap_port model_checksum modelexpress_config modelopt_checkpoint_save_path
@@ -286,14 +289,14 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # If a kernel needs a different pool, dtype or row width, the block names reflect that.
+    # Attention kernels with different page formats get different block names anyway.
     # `separating_by_model` handles Gemma with images, where the kernel does change the KV.
     """
     attention_backend decode_attention_backend device dsa_decode_backend
     prefill_attention_backend
     """,
     # These arguments select the GEMM and MoE kernels for the checkpoint's weights.
-    # Quantised kernels differ in precision, but so do SGLang's defaults on different GPUs.
+    # Precision differences between quantised kernels are accepted, as they are between GPU types.
     """
     _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
     fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
@@ -317,7 +320,7 @@ _REASONED: Final = _names(
     mamba_cache_philox_rounds mamba_max_states_per_path mamba_radix_cache_strategy
     mamba_track_interval uses_mamba_radix_cache
     """,
-    # ReplaySSM only buffers the inputs of some steps, and applies the same recurrence later.
+    # ReplaySSM only delays updates of the recurrent state, and computes the same result.
     "enable_linear_replayssm enable_linear_replayssm_spec linear_replayssm_cache_len",
     # These arguments control the LoRA adapter slots, and select the LoRA kernel.
     """
@@ -326,11 +329,11 @@ _REASONED: Final = _names(
     max_device_loras max_host_loras max_loaded_loras max_lora_chunk_size max_lora_rank
     max_loras_per_batch
     """,
-    # These arguments turn the encoder or language model off, which does not change text KV.
+    # These arguments disable parts of a multimodal model, which leaves the KV of text unchanged.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
     # The tokenizer only affects token ids, except in Engram models (see `separating_by_model`).
     "tokenizer_mode tokenizer_path",
-    # This flag only permits the checkpoint's code, while `model_impl` selects the implementation.
+    # `trust_remote_code` only allows custom model code to run, and does not select that code.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
     # The target model computes its own KV for every draft token that it accepts.

@@ -10,7 +10,8 @@ from typing import Final
 
 from kvstore.integrations.releases import Releases, minor_of
 
-_OLDEST: Final = (0, 5, 23)  # This SGLang release keeps its namespace from kvstore 0.3.0.
+# For compatibility, this SGLang release uses the same namespace as it did in kvstore 0.3.0.
+_OLDEST: Final = (0, 5, 23)
 
 
 def _numbers(version: str) -> tuple[int, ...]:

@@ -31,15 +31,15 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-# For each value of the "weights" option, this dict holds the update count at its first use.
+# This dict records how many weight updates had run when each "weights" name was first used.
 _updates_by_name: dict[str, int] = {}
 
 
 def identify(named: str) -> tuple[str, Identity]:
-    """Returns the model's name and a fingerprint of its weights, SGLang's release and settings.
+    """Returns the model's name, and a hash of the weights, the SGLang release and the settings.
 
-    If `named` is not empty, it identifies the weights in place of their files. Raises
-    InvalidArgument.
+    The `named` argument is the user's name for the weights. If it is not empty, it is hashed
+    instead of the weight files. Raises InvalidArgument.
     """
     of_server, weights = _of_server(), served_weights()
     more, details = list(weights.settings.items()), dict[str, str]()
@@ -105,7 +105,7 @@ def _folder(path: str, revision: str | None, download_dir: str | None) -> Path:
 
     where = {"revision": revision, "cache_dir": download_dir, "local_files_only": True}
     try:
-        # SGLang skips some files, so without `ignore_patterns` the snapshot would seem incomplete.
+        # SGLang downloads only some files, so `ignore_patterns` turns off the completeness check.
         return Path(snapshot_download(path, ignore_patterns="*", **where))
     except (OSError, ValueError) as error:
         raise InvalidArgument(f"the files of {path} are not found ({error}); {_ADVICE}") from error

@@ -167,9 +167,10 @@ def describe(
     num_pages: int,
     replicas: Callable[[], dict[tuple[str, int], int]] = dict,
 ) -> tuple[KVGroup, list[Any]]:
-    """Returns the store's KV group for the layers, and their memory views for `register_groups`.
+    """Returns a `KVGroup` that describes the layers, and a view of each layer's KV memory.
 
-    `replicas` is a function that returns the result of `internals.head_replicas`.
+    The views are passed to `register_groups`. The `replicas` callback says how many ranks share
+    each KV head (see `internals.head_replicas`).
     """
     kind: Any = each.kind
     spec, window = each.spec, each.window_tokens
@@ -178,7 +179,8 @@ def describe(
     if dealt_among == 1 and internals.is_same_on_all_ranks(spec):
         kind, shards = "latent" if kind == "full" and each.foreign else kind, 1
     elif kind == "latent":
-        kind = "full"  # The latents may differ between ranks, so each rank stores its own.
+        # The MLA latents may differ between ranks here, so each rank stores its own copy.
+        kind = "full"
     elif kind != "state" and shards > 1 and not internals.context_facts(vllm_config):
         shards //= _copies(spec, layers, replicas)
     views = [internals.pages_of(layer, num_pages) for layer in layers.values()]
@@ -209,10 +211,10 @@ def describe(
 def _copies(
     spec: Any, layers: Iterable[str], replicas: Callable[[], dict[tuple[str, int], int]]
 ) -> int:
-    """Returns how many ranks are guaranteed to hold the same KV head in all of the layers.
+    """Returns how many tensor-parallel ranks hold identical KV for these layers.
 
-    The model's configuration is not reliable here, since some layers may have more heads than it
-    states.
+    The number cannot be derived from the model's configuration, because some layers may have more
+    KV heads than the configuration states.
     """
     if getattr(spec, "num_kv_heads", 0) != 1:
         return 1
@@ -255,7 +257,10 @@ def _cpu_layout(vllm_config: Any, spec: Any, view: torch.Tensor) -> str:
 
 
 def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor) -> str:
-    """Returns a layout name that hashes everything that determines an opaque page's byte order."""
+    """Returns a layout name for pages that the store copies as raw bytes.
+
+    The name is a hash of everything that determines how those bytes are arranged.
+    """
     device, spec = current_platform.device_type, each.spec
     facts: list[object] = [device, *internals.context_facts(vllm_config)]
     if current_platform.is_cpu():

@@ -28,7 +28,10 @@ _BYTES_PER_TIMEOUT: Final = 1 << 30
 
 @dataclass(slots=True)
 class Lookups:
-    """The lookup results of one request. In `held`, None means that the answer is pending."""
+    """The lookup results of one request.
+
+    The `held` dict says whether each chunk is stored, and has None while the lookup is pending.
+    """
 
     salt: bytes
     held: dict[bytes, bool | None] = field(default_factory=dict)
@@ -37,9 +40,10 @@ class Lookups:
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """Consecutive chunks to save.
+    """Consecutive chunks of a prompt that are to be saved.
 
-    `names` lists the chunks of the prefix, followed by one name for each entry in `rows`.
+    `rows` gives their positions in vLLM's CPU tier. `names` lists the prompt's preceding chunks
+    first, and then the chunks to save.
     """
 
     names: Sequence[bytes]
@@ -48,9 +52,9 @@ class Chain:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The result of a finished job, whose rows the caller may now reuse.
+    """The result of a finished load or save. The caller may now reuse the job's memory.
 
-    `loaded` lists the chunks that were loaded completely.
+    The `loaded` field lists the chunks that were loaded completely.
     """
 
     job: int
@@ -204,8 +208,8 @@ class Chunks:
                 came = (whole & (results[0].codes == kvstore.Status.OK)).tolist()
             job.lookups.held.update(zip(job.names, came, strict=True))
             loaded = [name for name, ok in zip(job.names, came, strict=True) if ok]
-            # A hit larger than vLLM's CPU tier would evict and reload its own chunks forever.
-            # To prevent endless reloading, a chunk that is loaded twice becomes a miss.
+            # If a hit does not fit into vLLM's CPU tier, vLLM keeps evicting and reloading it.
+            # To prevent endless reloading, a request may load each chunk at most twice.
             job.lookups.held.update(dict.fromkeys(job.lookups.loaded.intersection(loaded), False))
             job.lookups.loaded.update(loaded)
         ok = not job.raised and all(result.ok for result in results)
@@ -238,7 +242,7 @@ def _salted(salt: bytes, name: bytes) -> bytes:
 
 
 def runs_of(numbers: Sequence[int]) -> list[range]:
-    """Groups ascending numbers into ranges of consecutive numbers."""
+    """Groups ascending integers into ranges, so [1, 2, 5] gives range(1, 3) and range(5, 6)."""
     runs: list[range] = []
     for number in numbers:
         if runs and runs[-1].stop == number:

@@ -100,7 +100,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         with internals.starting(VLLM):
-            # This trial call detects a missing vLLM API now, instead of after a weight update.
+            # Calling this once makes a missing vLLM API fail at startup, not in a weight update.
             internals.pool_is_empty(gpu_block_pool)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
@@ -120,12 +120,12 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
             tables = blocks.get_block_ids()
-            # Pages before the draft model's sliding window are freed, as nothing would fill them.
+            # Only the draft model's sliding window is loaded, so its earlier pages are freed.
             for table in self._scheduler.rules.draft_windows:
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # vLLM would share these pages with other requests even if the load fails.
+            # The load may still fail, so its pages are taken out of vLLM's prefix cache.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))
@@ -153,11 +153,14 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         return self._scheduler.events.take() if self._scheduler.events else ()
 
     def has_pending_push_work(self) -> bool:
-        """Keeps an idle engine stepping, and awake, until the saves of all ranks have finished."""
+        """Returns True while any rank is still saving, so that an idle engine keeps stepping.
+
+        A True result also keeps the engine from entering sleep mode.
+        """
         return self._scheduler.busy()
 
     def reset_cache(self) -> bool:
-        """Switches this engine to private keys, because its weights may have changed.
+        """Stops sharing KV with other engines, because this engine's weights may have changed.
 
         The store is not cleared, since other engines may still run the old weights.
         """
@@ -187,7 +190,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.begin_step(kv_connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        # LoRA adapters are checked here too, since the V1 runner never calls `finish_forward`.
+        # vLLM's V1 runner never calls `finish_forward`, so LoRA changes are also checked here.
         self._worker.adapters.check_step()
         self._worker.load(self._get_connector_metadata().loads)
 

@@ -33,7 +33,7 @@ _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
 _BUSY_S: Final = 1.0  # An idle engine keeps stepping for at most this long to publish events.
-# Runs of blocks are kept short, because one tracked block keeps its whole `_Run` in memory.
+# A `_Run` object is limited to this many blocks, since any one of them keeps it all in memory.
 _RUN_BLOCKS: Final = 32
 
 
@@ -44,7 +44,8 @@ class _Run:
     group: int
     spec: internals.EventGroup
     first: int
-    hashes: list[Any]  # The list starts with the parent block's hash, or None without a parent.
+    # The first hash is that of the preceding block, or None at the start of the prompt.
+    hashes: list[Any]
     tokens: Sequence[int]
     adapter: Any
     extra: list[Any] | None
@@ -83,7 +84,7 @@ class _Run:
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """A run of blocks that was saved or loaded, with its span in each pipeline stage."""
+    """Consecutive blocks that were saved or loaded. `spans` has one entry per pipeline stage."""
 
     run: _Run
     keys: kvstore.Keys
@@ -177,12 +178,15 @@ class HostEvents(SaveEvents):
         self._lock = threading.Lock()
         self._moved: list[_Moved] = []
         self._cleared = self._outdated = self._closed = False
-        # These counters track the polling rounds that were requested and completed.
+        # These counters say how many polls of the nodes have been requested and completed.
         self._asked = self._done = 0
         self._busy_until = 0.0  # Only the scheduler's thread uses this deadline.
 
     def on_save_end(self, number: int, *, stored: bool) -> None:
-        """Tracks the save's blocks even if it failed, since the nodes know which ones arrived."""
+        """Starts tracking the blocks of a finished save.
+
+        A failed save is tracked too, because polling the nodes reveals which blocks were stored.
+        """
         self._busy_until = time.monotonic() + _BUSY_S
         self._add(self._saves.pop(number, []))
 
@@ -215,7 +219,8 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        if ready:  # Another polling round picks up the changes made while these events waited.
+        # No events are created while others await collection, so the nodes are polled again now.
+        if ready:
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
         return ready
@@ -223,7 +228,8 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        New events do not wake an idle engine, because it may be about to sleep.
+        Once the engine is idle, new events do not make it step again, because it may be about to
+        enter sleep mode.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -285,12 +291,16 @@ class HostEvents(SaveEvents):
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # If `take` emptied `_ready` during this round, it has already requested another.
+            # If `take()` collected events during this poll, it has already requested a new poll.
             self._done = asked
 
 
 def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
-    """Yields the run's blocks in reverse order, so that the suffix is dropped before the prefix."""
+    """Yields the transferred blocks from last to first.
+
+    `HostBlocks` drops its oldest entries first, so this order makes it drop a prompt's suffix
+    before the prefix.
+    """
     count = len(moved.run.hashes) - 1
     shards = [b""] * count
     for span in moved.spans:

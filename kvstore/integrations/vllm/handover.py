@@ -23,9 +23,10 @@ class Handover:
 
     announces: bool = False  # If true, this engine prefills and another engine decodes.
     node: str = ""  # The request's blocks should be saved to this node.
-    directed: bool = False  # If true, the router sent "kvstore_node", so it supports kvstore.
+    # If true, the request has a "kvstore_node" parameter, which shows a kvstore-aware router.
+    directed: bool = False
     handed: bool = False  # If true, a prefill engine has already computed the prompt.
-    awaited: int = 0  # The prefill engine has announced this many tokens.
+    awaited: int = 0  # The prefill engine has promised to store this many tokens.
     namespace: str = ""  # The prefill engine saves its blocks in this namespace.
     lora: str = ""  # `lora` is the digest of the LoRA adapter that the prefill engine used.
 
@@ -60,11 +61,12 @@ def announcement(
 ) -> dict[str, Any] | None:
     """Returns the `kv_transfer_params` of the prefill engine's response.
 
-    A non-empty `trouble` explains why no blocks will arrive. The request's `limits` are repeated,
-    because routers replace the request's parameters with this response.
+    If the KV will not be stored, `trouble` gives the reason. The request's token `limits` are
+    copied into the result, because routers send the result to the decode engine in place of the
+    request's original parameters.
 
-    In a MultiConnector (not `alone`), another connector may do the handover. Only kvstore's own
-    keys are returned then, because the engine crashes if two connectors set the same key.
+    Inside a MultiConnector (`alone=False`), another connector may transfer the KV. Only kvstore's
+    own keys are returned then, because the engine crashes if two connectors set the same key.
     """
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
     if lora:

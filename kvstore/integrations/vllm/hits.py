@@ -31,7 +31,7 @@ Groups = Sequence[tuple[int, kvstore.KVGroup]]
 
 
 class Rules:
-    """The rules for hits and saves that follow from an engine's KV cache groups.
+    """Decides where a hit may end and which pages to save, given vLLM's KV cache groups.
 
     All sizes are in tokens.
     """
@@ -55,8 +55,8 @@ class Rules:
             for i, group in enumerate(groups)
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
-        # With some layer types, generated tokens get different KV than the same tokens in a prompt.
-        # vLLM disables its prefix cache if decode and prefill KV differ, so only prompts are saved.
+        # With some layer types, decode and prefill compute different KV for the same tokens.
+        # A disabled prefix cache may mean that decode KV is unusable, so only prompts are saved.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
@@ -64,8 +64,9 @@ class Rules:
     ) -> list[int]:
         """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
 
-        A sliding window with opaque pages is saved only where vLLM's own cache keeps it. Otherwise
-        DeepSeek-V4's windows would take many times the space of its other KV.
+        For sliding-window layers whose page layout kvstore does not know, only the blocks that
+        vLLM's own prefix cache retains are saved. Saving all such blocks would multiply the space
+        that DeepSeek-V4 needs.
         """
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
@@ -84,7 +85,7 @@ class Rules:
 
 
 def spans_of(group: int, first: int, pages: Sequence[int]) -> Iterator[Span]:
-    """Yields a span for each run of pages that does not contain vLLM's null page (0)."""
+    """Cuts `pages` at each of vLLM's null pages (0), and yields a `Span` for each piece."""
     edges = np.flatnonzero(np.diff(np.array(pages, bool), prepend=False, append=False))
     for start, stop in edges.reshape(-1, 2).tolist():
         yield Span(group, first + start, pages[start:stop])
@@ -105,25 +106,26 @@ def without_null_pages(spans: Sequence[Span]) -> list[Span]:
 
 
 def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
-    """Returns the spec that seeds the hash chain for partial blocks (tails).
+    """Returns the `BlockSpec` from which the keys of partial blocks are computed.
 
-    It is only used to compute keys. The blocks themselves are stored in the namespace of `spec`.
+    The result is only used for hashing. Partial blocks are stored in the same namespace as full
+    blocks.
     """
     name = spec.namespace_id.hex()
     return kvstore.BlockSpec("tails", weights=name, block_tokens=step, block_bytes=None)
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """Returns `keys` padded to `length` with the key of the partial last block, `tail`."""
+    """Appends copies of `tail`, the key of a partial last block, until there are `length` keys."""
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
 
 
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
-    """Starts looking up the partial blocks (tails) at which a hit could end.
+    """Starts looking up the partial blocks at which a hit could end.
 
-    Each key is repeated to cover `unit` tokens, so that every KV group is queried for it. If the
-    keys exceed one batch, only the last ones are looked up.
+    KV groups may differ in block size, so each key is repeated to span `unit` tokens, a whole
+    number of blocks in every group. If the keys exceed one batch, only the last ones are looked up.
     """
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
@@ -145,10 +147,10 @@ class Hits:
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
         # `_tails[group][i]` is nonzero if the partial block that ends at i * step is stored.
-        # The values in `_tails` have the same meaning as those of `GroupMatch.writers`.
+        # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):
-            # Blocks before the draft model's window are never read, so they count as present.
+            # The draft model never reads blocks before its sliding window, so they count as hits.
             if table in rules.draft_windows:
                 blocks.writers(number)[: group.first_needed(num_tokens)] = 1
             if tails is not None:
@@ -156,7 +158,11 @@ class Hits:
                 self._tails.append(np.pad(row, (1 + num_tails - len(row), 0)))
 
     def in_blocks(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """Works like `GroupMatch.longest`, but also aligns to the groups that are not stored."""
+        """Returns the length in tokens of the longest hit that consists of full blocks.
+
+        The hit ends at a block boundary of every vLLM KV cache group, including the groups that
+        kvstore does not store.
+        """
         tokens = self.blocks.longest(computed=computed, limit=limit, lookahead=lookahead)
         while beyond := tokens % self._rules.unit:
             limit = tokens - beyond
@@ -180,7 +186,7 @@ class Hits:
         return int(ends[-1]) if len(ends) else tokens
 
     def shared_tokens(self) -> int:
-        """Returns the stored prefix length of full attention, ignoring states and windows."""
+        """Returns how many leading tokens are stored for the full-attention layers."""
         whole = [(i, group) for i, (_, group) in enumerate(self._groups) if group.whole_prefix]
         runs = (
             int(np.append(self.blocks.writers(i), 0).astype(bool).argmin()) * group.block_tokens
@@ -205,7 +211,7 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """Returns the keys of all ranks' shards of the full blocks that the longest hit loads."""
+        """Returns the keys of the full blocks in the longest hit, with one key per saving rank."""
         tokens = self.in_blocks(computed=computed, limit=limit)
         # Dummy page tables are enough, because only the block positions are needed.
         numbers = [range(tokens)] * len(self._groups)

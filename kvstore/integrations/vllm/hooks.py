@@ -69,7 +69,10 @@ def watch_engine(scheduler: Watcher) -> None:
 
 
 def watch_resets(block_pool: Any, events: Events) -> None:
-    """Notifies `events` when vLLM sends AllBlocksCleared, which routers apply to every medium."""
+    """Notifies the event publisher whenever vLLM sends AllBlocksCleared.
+
+    On that event, routers forget all of the engine's blocks, including those in kvstore.
+    """
     _events[block_pool] = events
     _wrap_if_there(internals.RESET_BLOCK_POOL, _with_pool_reset, "routers lose blocks at a reset")
 
@@ -167,9 +170,10 @@ def _before_shared_request(*_: Any, **__: Any) -> None:
 
 
 def _before_pause() -> None:
-    """Waits for all transfers before sleep unmaps the KV pages.
+    """Waits for all transfers before vLLM's sleep mode unmaps the KV pages.
 
-    An in-process engine does not run another step first, so the transfers may still be in flight.
+    Transfers may still be in flight, because an in-process engine goes to sleep without running a
+    final step.
     """
     for worker in _workers:
         worker.pause()
@@ -197,7 +201,10 @@ def _hook(method: Method, before: Callable[..., None]) -> None:
 
 
 def _wrap_if_there(method: Method, around: Callable[..., Any], loss: str) -> None:
-    """Installs an optional hook, whose absence only costs hits. Warns if vLLM lacks the method."""
+    """Wraps a vLLM method, or logs a warning if this vLLM release lacks the method.
+
+    Use this only for hooks that improve the hit ratio and are not needed for correctness.
+    """
     try:
         _wrap(method, around)
     except (ImportError, AttributeError) as error:

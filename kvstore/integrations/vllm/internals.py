@@ -87,8 +87,8 @@ def check_scheduler() -> None:
 def checkpoints(step: Any) -> dict[int, tuple[str, int]]:
     """Returns the pages into which this step writes recurrent-state checkpoints during prefill.
 
-    The pages are not in any block table. Each maps to (request id, number of the step's tokens
-    before the checkpoint).
+    The result maps each page to (request id, token offset of the checkpoint within this step).
+    These pages are not in any block table.
     """
     by_table = (step.mamba_prefill_checkpoints or {}) if _since(36) else {}
     return {
@@ -163,7 +163,7 @@ def plans_of(step: Any) -> Sequence[object]:
 
 # ---- the engine's configuration ------------------------------------------------------------------
 
-# Non-causal models are listed by name, because layer specs do not mark them from vLLM 0.35 on.
+# Non-causal models are listed by name, because vLLM 0.35 and later have no layer flag for them.
 _NON_CAUSAL: Final = ("HrmTextForCausalLM", "NemotronForDecision")
 
 
@@ -195,14 +195,15 @@ def runner_v2(vllm_config: Any) -> bool:
 
 
 def promised_depth(vllm_config: Any) -> int:
-    """Returns the maximum number of steps in flight, or 0 if loads must wait for queued steps.
+    """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    queued_steps.py describes the guarantee from vLLM that lets a load skip this wait.
+    Returns 0 if vLLM might reuse a page that a queued step still writes. Every load must then wait
+    for the queued steps (see queued_steps.py).
     """
     if not _since(36):
         return 0
-    # An early pipeline stage may still copy a request's recurrent state after the request ends.
-    # ReplaySSM also copies state after its step's output (see the runner's `postprocess_sampled`).
+    # With pipeline stages, a recurrent state may still be copied after its request has ended.
+    # With ReplaySSM, vLLM's `postprocess_sampled` copies recurrent state after the step returns.
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -263,7 +264,7 @@ def other_implementation(model_config: Any) -> str:
 
 
 def draft_keeps_kv(vllm_config: Any) -> bool:
-    """Returns whether speculative decoding keeps draft KV. Unknown methods are assumed to."""
+    """Returns whether a draft model keeps its own KV. An unknown speculative method gives True."""
     speculation = vllm_config.speculative_config
     if speculation is None:
         return False
@@ -273,10 +274,11 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Returns whether a hit also needs the next block, since draft KV depends on the next token.
+    """Returns whether the block that follows a hit must be stored too.
 
-    From 0.35 on, vLLM's own hits do not need it. The connector must then do the same, because vLLM
-    keeps states and windows only where its own hits end.
+    Before 0.35, vLLM requires this for EAGLE, whose KV depends on the next token. The connector
+    must use the same rule as vLLM, because vLLM keeps recurrent states and sliding windows only at
+    positions where its own hits can end.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -349,9 +351,9 @@ def serves_any_kind() -> bool:
 
 
 def _inherited_kind(manager: Any) -> str | None:
-    """Infers the KV kind from the rule by which a vLLM cache manager frees pages.
+    """Infers the KV kind, such as "window", from how a vLLM cache manager class frees pages.
 
-    An unknown rule is treated as full attention, where a hit needs every block.
+    An unrecognised manager is treated as full attention, where a hit needs every block.
     """
     if issubclass(manager, _name(_MANAGERS, "CrossAttentionManager")):
         return None  # Cross-attention pages hold encoder KV, which a token prefix cannot identify.
@@ -381,17 +383,17 @@ def _layer(group: Any, spec: Any) -> Layer:
 
 
 def is_skipped(group: Any) -> bool:
-    """Returns whether vLLM refills this group after a hit, so that it need not be stored.
+    """Returns whether vLLM recomputes this KV cache group after a hit, so it need not be stored.
 
-    Ring buffers and replayed sliding windows are such groups.
+    Examples are ring buffers, and sliding windows that vLLM rebuilds from the last tokens.
     """
     return serves_any_kind() and not group.prefix_cacheable
 
 
 def is_draft_window(group: Any) -> bool:
-    """Returns whether the group is a DFlash draft model's sliding window.
+    """Returns whether the KV cache group is the sliding window of a DFlash draft model.
 
-    Only the window at the end of the request is read, regardless of where the hit ends.
+    Such a model reads only the KV of the request's last tokens, however long the cache hit is.
     """
     return serves_any_kind() and issubclass(
         group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
@@ -426,7 +428,7 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # Before vLLM 0.36, each tensor reports the size of the first stage's whole allocation.
+    # Before vLLM 0.36, each tensor's `size` is the total KV memory of a first-stage worker.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
@@ -529,19 +531,21 @@ def block_extra_keys(request: Any, start: int, end: int, media: int) -> tuple[An
 
 
 def hit_tokens(kv_cache_config: Any) -> int | None:
-    """Returns the token alignment of hits that end inside a block, or None if they cannot."""
+    """Returns the granularity of vLLM's hits in tokens, or None if hits must be whole blocks."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        return None  # When vLLM replays part of a prefix, it truncates hits to whole blocks.
+        # If a model recomputes the end of each cached prefix, vLLM only accepts whole-block hits.
+        return None
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns (interval, token positions) at which vLLM's own cache keeps a sliding window.
+    """Returns where in a request vLLM's own prefix cache retains sliding-window KV.
 
-    Windows are kept at the positions, and at every multiple of the interval. An interval of None
-    means everywhere, and 0 means only at the positions.
+    The result is (interval, token positions). A window is retained at each listed position and at
+    every multiple of the interval. An interval of None means everywhere, and 0 means only at the
+    listed positions.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
@@ -566,7 +570,7 @@ def page_tables(connector: Any, request: Any) -> tuple[list[int], ...]:
 
 
 def keeps_answers() -> bool:
-    """Returns whether vLLM records which tokens a cached page holds after its request has ended."""
+    """Returns whether this vLLM release can say which tokens a finished request's pages hold."""
     return _since(36)
 
 
@@ -714,7 +718,10 @@ def take_tier_arguments(given: dict[str, Any]) -> dict[str, Any]:
 
 
 def claim_rows(job: Any) -> bool:
-    """Allocates CPU-tier rows for a load. Returns False if none are free or it was cancelled."""
+    """Allocates memory in vLLM's CPU tier for a load job.
+
+    Returns False if the tier is full or the job was cancelled.
+    """
     return not _since(36) or bool(job.materialize())
 
 

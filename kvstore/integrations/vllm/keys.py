@@ -36,9 +36,9 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    If given, `named` replaces the weight files and `draft_name` replaces the draft model's paths.
-    Only the scheduler may call this, because building the model modifies the configuration in the
-    workers.
+    A non-empty `named` argument is hashed instead of the weight files, and a non-empty `draft_name`
+    instead of the draft model's paths. Only the scheduler may call this, because workers modify
+    their configuration when they build the model.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     if load.load_format in _FROM_OTHER_PROCESSES and not named:
@@ -105,9 +105,9 @@ def _logged(settings: list[str]) -> list[str]:
 
 
 def _overrides(model: Any) -> list[str]:
-    """Returns `name=value` for rarely used model overrides.
+    """Returns `name=value` for each rarely used model override that is set.
 
-    Unset overrides are omitted, so that the keys of all other engines stay unchanged.
+    Unset overrides are omitted, so that engines without overrides keep their existing block keys.
     """
     settings = {name: getattr(model, name) for name in ("code_revision", "model_class_overrides")}
     if model.quantization_config != internals.default_quantization(model):
@@ -124,11 +124,12 @@ def _without_paths(fields: Any) -> Any:
 def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     """Returns the model's configuration as JSON, without its path and transformers version.
 
-    An EAGLE draft's configuration nests another one, whose path is kept only with `nested_paths`.
+    An EAGLE draft model has a second configuration nested inside. With `nested_paths=False`, the
+    path is removed from the nested configuration too.
     """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    # Llama 4's workers set this field while loading, so the scheduler derives the same value.
+    # Llama 4 sets this field only in the workers, so its value is recomputed here for hashing.
     if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
@@ -149,7 +150,7 @@ def _folder(model: Any, load: Any) -> Path:
             return Path(in_modelscope(model.model, **where))
         from huggingface_hub import snapshot_download
 
-        # vLLM skips some files, so without `ignore_patterns` the snapshot would seem incomplete.
+        # vLLM downloads only some files, so `ignore_patterns` turns off the completeness check.
         return Path(snapshot_download(model.model, ignore_patterns="*", **where))
     except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(

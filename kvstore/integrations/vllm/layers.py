@@ -20,7 +20,7 @@ from kvstore.integrations.vllm.plan import Move
 class StepLayers:
     """Tracks the layer-wise transfers of the current step.
 
-    `hooked` becomes false once vLLM has computed a layer without waiting for its load.
+    The `hooked` flag is cleared if vLLM ever computes a layer without waiting for its KV to load.
     """
 
     def __init__(self) -> None:

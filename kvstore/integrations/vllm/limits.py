@@ -12,19 +12,22 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-# A parameter name at least this similar to a limit's name is a typo, and sets that limit to 0.
+# A request parameter this similar to a token limit's name counts as a misspelling of that limit.
 SLIP: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """A request's token limits. Those listed in `invalid` were malformed, and are 0 in `given`."""
+    """A request's limits on how many tokens are loaded and saved.
+
+    A malformed limit is set to 0, and its name is recorded in the `invalid` field.
+    """
 
     given: dict[str, int] = field(default_factory=dict)
     invalid: tuple[str, ...] = ()
 
     def load_end(self, computed: int, end: int) -> int:
-        """Caps a load's `end` token at `max_load_tokens` past the `computed` tokens vLLM has."""
+        """Returns the token position `end`, capped at `computed + max_load_tokens`."""
         return min(end, computed + self.given.get(LOAD, end))
 
     def save_end(self, end: int) -> int:

@@ -40,7 +40,8 @@ from kvstore.integrations.weights import model_name
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")  # vLLM only shows the output of loggers under "vllm".
-# Workers normally describe their KV groups within one step per pipeline stage.
+# The scheduler waits at most this many steps for the workers to report their KV groups.
+# The workers' reports normally take only one step per pipeline stage.
 _DESCRIBE_STEPS_MAX: Final = 1000
 
 
@@ -62,7 +63,7 @@ class Link:
         self._weights = weights_of(vllm_config, options.weights, options.draft)
         self._memory = memory = self._private_memory(kv_cache_config)
         self._node = PrivateNode(memory) if memory else None
-        # Querying the size now makes a bad address or a wrong token fail during engine startup.
+        # Querying the store's size now reveals a bad address or auth token during engine startup.
         self._store_bytes = (
             memory.dram_bytes + memory.ssd_bytes * len(memory.ssd_folders)
             if memory
@@ -78,16 +79,16 @@ class Link:
         self.store: kvstore.Store | None = None
         # Each entry pairs the index of a vLLM page table with a KV group of the store.
         self.groups: list[tuple[int, kvstore.KVGroup]] = []
-        # There is one store for each other pipeline split that the engine loads from.
+        # These store clients look up KV that was saved with other pipeline-parallel layouts.
         self.others: list[kvstore.Store] = []
-        # `splits` is None unless there are other pipeline splits.
+        # `splits` is set only if the engine loads KV from other pipeline-parallel layouts.
         self.splits: Splits | None = None
 
     def _private_memory(self, kv_cache_config: Any) -> StoreOptions | None:
         memory = self._options.private
         if memory is None or not self._options.sizes_private:
             return memory
-        # The pool stays small because sleep mode needs host memory for the weights.
+        # vLLM's sleep mode moves the weights to host memory, so the node gets the minimum size.
         if self._config.model_config.enable_sleep_mode:
             return replace(memory, dram=PRIVATE_BYTES_MIN)
         share = self._config.cache_config.gpu_memory_utilization or 1
@@ -158,9 +159,9 @@ class Link:
     def _other_splits(
         self, spec: kvstore.GroupSpec, own: list[HeldGroup]
     ) -> dict[tuple[int, ...], tuple[kvstore.GroupSpec, list[HeldGroup]]]:
-        """Returns the spec and KV groups of each split in "pipeline_splits", except our own.
+        """Returns the spec and KV groups for each other pipeline layout in "pipeline_splits".
 
-        Each spec differs from this engine's only in its groups.
+        Each spec is a copy of this engine's spec with different KV groups.
         """
         others, known = {}, {spec.namespace_id}
         for split in self._options.pipeline_splits:
@@ -185,7 +186,7 @@ class Link:
                 )
 
     def take_setup(self) -> Setup | None:
-        """Returns the `Setup` for the workers once after the store opens, and None otherwise."""
+        """Returns the workers' `Setup` message if it is ready and not yet sent, or else None."""
         setup, self._setup = self._setup, None
         return setup
 
@@ -205,8 +206,8 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # All page tables draw from one pool of pages, so the largest page size is used.
-        # Recurrent states are excluded, since storing them per rank would overstate the page size.
+        # Any KV cache group can use any of vLLM's pages, so the estimate uses the largest size.
+        # Recurrent states would inflate the page size estimate, since every rank stores its own.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         page_bytes = max(of_tables[table] for table in tables)
         return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)

@@ -109,10 +109,10 @@ class SchedulerAdapters:
 
 
 def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
-    """Combines the workers' adapter digests into one, which is empty if any of them is.
+    """Combines the workers' digests of a LoRA adapter. Returns b"" if any digest is empty.
 
-    Normally all digests are equal, so the result does not depend on the worker count. They differ
-    when each worker loads only its own experts.
+    Normally all workers report the same digest, which is returned as is, so the result does not
+    depend on the worker count. Digests differ when each worker loads only its own experts.
     """
     digests = [digest for _, digest in sorted(answers.items())]
     if not all(digests):

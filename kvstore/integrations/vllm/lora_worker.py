@@ -59,9 +59,9 @@ class Load:
 class _Folder:
     """The file metadata and hashes from the latest load of a LoRA adapter's folder."""
 
-    # `files` holds the sizes and timestamps before the load, or None without local files.
+    # `files` holds the adapter files' sizes and timestamps, or None if the files are not local.
     files: object
-    since_ns: int  # The files were first seen with this metadata at this time.
+    since_ns: int  # This is when the files' current sizes and timestamps were first seen.
     settled: bool  # If true, the files had been unchanged for `_SETTLED_NS` before the load.
     checksum: bytes
     digest: bytes
@@ -79,7 +79,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # A fast checksum avoids repeating the slow SHA-256 when `load_inplace` reloads every step.
+        # An adapter may be reloaded every step, so SHA-256 is skipped if a fast checksum matches.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -134,7 +134,7 @@ def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            # An unpinned tensor is cloned because it may be mapped from a file that can change.
+            # A tensor outside pinned memory may be mapped from a changing file, so it is cloned.
             if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
@@ -152,7 +152,7 @@ class _Seen:
     """The latest load of one LoRA adapter, and the requests that were given its digest."""
 
     load: Load
-    # `tickets` records, for each request, which load of the adapter supplied its digest.
+    # This dict maps each request's number to the `Load.number` of the adapter it was keyed with.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
@@ -165,9 +165,9 @@ class WorkerAdapters:
     def __init__(self) -> None:
         self.manager: Any = None
         self._seen: dict[LoraName, _Seen] = {}
-        # These `LoRARequest`s, keyed by ticket, are still waiting for a digest.
+        # These `LoRARequest`s, keyed by request number, are waiting for their adapter's digest.
         self._unanswered: dict[int, Any] = {}
-        # These `LoRARequest`s, keyed by ticket, were given a digest that is still valid.
+        # These `LoRARequest`s, keyed by request number, have an adapter digest that is still valid.
         self._answered: dict[int, Any] = {}
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
@@ -204,7 +204,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # With pipeline parallelism, a request cannot save if vLLM has yet to load its adapter.
+        # With pipeline parallelism, a request saves KV only if its LoRA adapter is already loaded.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -212,7 +212,10 @@ class WorkerAdapters:
         return None if self.manager is None else internals.resident_adapter(self.manager, lora_id)
 
     def _without_reading(self, request: Any) -> Load | None:
-        """Identifies the adapter that vLLM would use now, or returns None if files must be read."""
+        """Returns the digest of the request's LoRA adapter, wrapped in a `Load` object.
+
+        Returns None if the digest cannot be known without reading the adapter's files.
+        """
         if not request.load_inplace and (adapter := self._resident(request.lora_int_id)):
             return _load_of(adapter)
         digest = DIGESTS.of_unchanged_files(request)
@@ -247,10 +250,10 @@ class WorkerAdapters:
             self._observe(name, _load_of(self._resident(lora_id)))
 
     def _observe(self, name: LoraName, load: Load) -> _Seen:
-        """Records an adapter's current digest, and invalidates all its requests if it changed.
+        """Records a LoRA adapter's digest. If it changed, the adapter's requests become outdated.
 
-        Requests outside this step are invalidated too, because they may hit this step's pages in
-        vLLM's prefix cache.
+        This includes requests that do not run in this step, because they may later reuse this
+        step's KV through vLLM's prefix cache.
         """
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
@@ -281,7 +284,7 @@ class WorkerAdapters:
         if ticket not in self._answered:
             return False
         seen = self._seen[lora_name(self._answered[ticket])]
-        # A pipeline stage cannot see what earlier stages loaded, so any reload counts as a change.
+        # Another pipeline stage may have read different files, so any adapter reload stops saves.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 
     def take_report(self) -> LoraReport:

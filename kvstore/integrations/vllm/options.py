@@ -75,9 +75,9 @@ class Options:
     fixed_weights: bool
     run: str
     kv_events: str = "host"
-    # Each split lists the number of layers in each of its pipeline stages.
+    # Each entry is a pipeline-parallel layout, given as the number of layers in each stage.
     pipeline_splits: tuple[tuple[int, ...], ...] = ()
-    # If true, "dram" was not given, so `private` holds the minimum size until `Link` sizes it.
+    # If true, the "dram" option is unset, so `Link` chooses the private node's memory size.
     sizes_private: bool = False
 
     def connect(self, address: str, spec: kvstore.BlockSpec) -> kvstore.Store:

@@ -23,9 +23,10 @@ _POLL_S: Final = 0.02
 def pin_at_start(
     connection: Connection, form: kvstore.BlockSpec, layers: list[Any]
 ) -> kvstore.Store | None:
-    """Page-locks the pool, and returns the store that keeps it locked while it stays open.
+    """Page-locks the local node's memory pool, and returns a store client.
 
-    Returns None if the layers are not on a GPU.
+    The pool stays page-locked until that client is closed. Returns None if the layers are not on a
+    GPU.
     """
     pages = describe_pages(form, layer_views(form, layers))
     if not pages.on_gpu:

@@ -30,7 +30,7 @@ class LoraPlan:
     Each request with an adapter is identified by a ticket, which is a number starting at 1.
     """
 
-    # The scheduler needs adapter digests for these new `LoRARequest`s, keyed by ticket.
+    # The workers must hash the adapters of these new `LoRARequest`s, keyed by request number.
     asked: dict[int, Any] = field(default_factory=dict)
     # This step runs with these adapters, each given by its vLLM id and its name.
     used: set[tuple[int, LoraName]] = field(default_factory=set)
@@ -45,10 +45,10 @@ class LoraReport:
     """
 
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
-    # The requests with these tickets were given a digest that is no longer valid.
+    # The LoRA adapters of these requests have changed since they were hashed.
     outdated: list[int] = field(default_factory=list)
     changed: list[LoraName] = field(default_factory=list)
-    # The requests with these tickets may load KV but will not save any.
+    # These requests may load KV but will not save any.
     read_only: list[int] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -70,7 +70,7 @@ class Setup:
     address: str
     spec: kvstore.GroupSpec
     first_groups: list[int]  # The list holds the index of each pipeline stage's first KV group.
-    # The engine also loads from these other pipeline splits, each given by its spec and groups.
+    # The engine also loads KV that was saved with these other pipeline-parallel layouts.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
 
@@ -82,12 +82,13 @@ class Move:
     keys: kvstore.Keys
     spans: list[kvstore.Span]
     node: str = ""  # A save tries this node first.
-    lora_ticket: int = 0  # The ticket is 0 if the request has no LoRA adapter.
-    others: Sequence[SplitLoad] = ()  # A load takes these blocks from other pipeline splits.
+    lora_ticket: int = 0  # This number identifies a LoRA request, and is 0 for other requests.
+    # These parts of a load were saved by engines with other pipeline-parallel layouts.
+    others: Sequence[SplitLoad] = ()
     tokens: int = 0  # The transfer ends at this token, which may be inside a block (see hits.py).
 
     def all_spans(self) -> list[kvstore.Span]:
-        """Returns the spans of this engine's pipeline split and of all other splits."""
+        """Returns the transfer's block ranges, including those from other pipeline layouts."""
         return self.spans + [span for load in self.others for span in load.spans]
 
     def pages(self) -> list[int]:
@@ -101,7 +102,7 @@ class Plan(KVConnectorMetadata):
 
     describe: bool = False  # If true, the workers must report their KV groups to the scheduler.
     setup: Setup | None = None
-    # If true, the step computes nothing and no other stage or replica waits for it.
+    # If true, the step computes nothing, and no pipeline stage or data-parallel rank awaits it.
     idle: bool = False
     # These pages are about to be overwritten, so transfers that use them must finish first.
     fresh: list[int] = field(default_factory=list)
@@ -112,7 +113,7 @@ class Plan(KVConnectorMetadata):
     hands_over: bool = False  # If true, this engine has prefilled a request for a decode engine.
     computes: bool = False
     # vLLM zeroes these pages or copies into them during this step.
-    # `prepared` is None if another connector may queue GPU work on any page.
+    # The page list is None if another connector is in use, since it could write to any page.
     prepared: list[int] | None = None
 
 

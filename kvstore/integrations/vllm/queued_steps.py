@@ -34,8 +34,8 @@ class QueuedSteps:
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
         """Records a step and the pages that it initialises.
 
-        A step that computes nothing is merged into the next one, because vLLM does not wait for its
-        GPU work.
+        If a step computes no tokens, vLLM does not wait for its page writes to finish. Its pages
+        are therefore tracked as part of the next step.
         """
         if self._last_computes:
             self._prepared.append(set())

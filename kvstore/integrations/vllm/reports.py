@@ -29,12 +29,12 @@ _OF_PINS: Final = {
     "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
     "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
 }
-# Under this key, a worker's stats map its rank to the three gauge values in `_OF_PINS`.
+# This stats entry maps a worker's rank to its three page-locking gauges (see `_OF_PINS`).
 PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
-# Under this key, the scheduler's stats hold the labels of vllm:kvstore_info.
+# This entry of the scheduler's stats holds the labels of the vllm:kvstore_info metric.
 IDENTITY: Final = "identity"
-# Under this key, the IDENTITY entry holds the namespaces for vllm:kvstore_splits_info.
+# This stats entry lists the namespaces that the vllm:kvstore_splits_info metric exports.
 OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
@@ -155,7 +155,7 @@ class Metrics(KVConnectorPromMetrics):
             if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
-            # Stale series are removed, or every weight version would leave one behind.
+            # Old Prometheus series are removed, since every weight update creates a new one.
             # With Ray or several API servers, a series cannot be removed and stays at 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)

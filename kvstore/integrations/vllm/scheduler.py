@@ -67,26 +67,28 @@ class _Tracked:
     state: _State
     adapter: Adapter | None = None
     keys: kvstore.Keys | None = None  # `keys` covers the request's full blocks so far.
-    # `tails` holds the keys of the partial blocks at which a hit may end, as of the last match.
+    # `tails` holds the keys of the partial blocks that the last prefix match looked up.
     tails: kvstore.Keys | None = None
     pending: hits.PendingHits | None = None
     match: hits.Hits | None = None
     counted: bool = False  # If true, the store's hit statistics already include this request.
     # If true, the prompt's cached, loaded and computed token counts were sent to the store.
     reported: bool = False
-    on_disk: int = 0  # This many tokens of the first answered match were on an SSD.
+    # The request's first successful prefix match found this many tokens on an SSD.
+    on_disk: int = 0
     asked_s: float = 0.0
     asked_at: int = 0  # `asked_at` is the request's preemption count when its match began.
     loaded_at: int = -1  # `loaded_at` is the request's preemption count when its last load began.
-    # If true, a stale match is being repeated, and the new result is used whatever its age.
+    # If true, the prefix match became too old and is being repeated, which happens only once.
     renewed: bool = False
     local: int = 0  # vLLM found this many tokens in its own prefix cache.
     loaded: int = 0  # The last load ended at this token.
-    # `loading` holds the last load's pages in the primary KV group, and is cleared on failure.
+    # The last load wrote these pages of the primary KV group; a failed load empties the list.
     loading: Sequence[int] = ()
     saved: int = 0  # This many leading tokens are stored or are being saved.
-    snapshot: int = 0  # The last state snapshot that a hit on the prompt can use is at this token.
-    last_state: int = 0  # The last state snapshot that the request saved is at this token.
+    # This token position has the last recurrent-state snapshot that a hit on the prompt can use.
+    snapshot: int = 0
+    last_state: int = 0  # The request last saved its recurrent state at this token position.
     # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
     outdated: bool = False
 
@@ -112,7 +114,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # A hit needs this many further blocks (0 or 1) to be stored after its end.
+        # This is 1 if the draft model needs the block after a hit to be stored too, and else 0.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -161,7 +163,7 @@ class Scheduler:
     # ---- matching and loading
 
     def begin(self, request: Any) -> _Tracked:
-        """Tracks a new request and starts its prefix match, to have the result when vLLM asks."""
+        """Tracks a new request, and starts its prefix match before vLLM asks for the result."""
         handover = read_handover(request.kv_transfer_params)
         limits = read_limits(request.kv_transfer_params)
         if limits.invalid and self._warnings.due("limits"):
@@ -179,7 +181,10 @@ class Scheduler:
         return tracked
 
     def may_load_async(self, request: Any) -> bool:
-        """Returns True unless a load is impossible, since vLLM asks before the match is done."""
+        """Returns whether the request might load KV asynchronously.
+
+        vLLM asks before the prefix match has finished, so the answer assumes that there is a hit.
+        """
         most = read_limits(request.kv_transfer_params).load_end(0, request.num_tokens)
         return self._reads and not self._options.sync and most >= self.rules.step
 
@@ -219,7 +224,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # If vLLM asks again after a load, with no preemption in between, that load has failed.
+        # vLLM looks up a request again after a load only if it was preempted or the load failed.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -249,13 +254,13 @@ class Scheduler:
     ) -> int:
         """Returns the length of the longest stored prefix from which vLLM can resume, or 0."""
         # If the whole prompt is loaded, vLLM recomputes its last token, which is not always safe.
-        # A recurrent state would apply the last token twice.
+        # Recomputing the last token would apply it twice to a recurrent state.
         # A sliding window may have dropped KV that recomputing the last token needs.
         # A step with a synchronous load needs at least one token to compute.
-        # A draft model's KV for the last token depends on the saving request's output.
+        # A draft model's KV for the last prompt token depends on the token that was sampled next.
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
-        # Generated tokens are not loaded if their KV differs from that of an equal prompt.
+        # If decode and prefill compute different KV, only the prompt's tokens may be loaded.
         if not self.rules.saves_answers:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
@@ -301,7 +306,7 @@ class Scheduler:
                 if not tracked.pending.done():
                     return False
                 self._take_match(tracked, tracked.pending)
-        # For example, a node that started after the engine may refuse its token.
+        # A match can raise, for example if a newly started node rejects the engine's auth token.
         except kvstore.KvstoreError as error:
             self._link.note_match(answered=False, why=str(error))
         tracked.pending = None
@@ -367,7 +372,7 @@ class Scheduler:
             )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
-        # The wait times out only when a match that began after the deadline still misses.
+        # The decode engine gives up only after a lookup that began past the deadline has missed.
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
@@ -388,7 +393,8 @@ class Scheduler:
     def _hit_most(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens.
 
-        One token is always left to compute, or one block if the draft model looks ahead.
+        A hit excludes the prompt's last token, or its last block if the draft model needs the block
+        after the hit.
         """
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
@@ -405,9 +411,10 @@ class Scheduler:
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
-        """Returns the name under which the engine shares blocks with other engines.
+        """Returns an id that is equal for all engines that can share blocks with this one.
 
-        The name is empty if the engine has private keys or a private node.
+        The id is empty if the engine shares nothing, because it runs its own private node or its
+        weights have changed to an unknown version.
         """
         store = self._link.store
         if store is None or self._options.private is not None:
@@ -415,7 +422,7 @@ class Scheduler:
         return self.weights.shared_as(store.spec.namespace_id)
 
     def _other_namespaces(self) -> list[str]:
-        """Returns the namespace names of the other pipeline splits that the engine loads from."""
+        """Returns the namespace ids of the other pipeline layouts whose KV this engine loads."""
         names = (self.weights.shared_as(store.spec.namespace_id) for store in self._link.others)
         return [name for name in names if name]
 
@@ -447,7 +454,8 @@ class Scheduler:
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
         """Returns how many of the loaded tokens were on an SSD.
 
-        The SSD holds the end of a stored prefix, which is also the part that is loaded.
+        Blocks move to SSD starting from the end of a prefix. A load also covers the end of the
+        prefix, so the overlap is the smaller of the two token counts.
         """
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
@@ -457,7 +465,7 @@ class Scheduler:
         The request's saves continue, because the workers wait for them before a page is reused.
         """
         tracked = self._tracked.pop(request.request_id, None)
-        # In a MultiConnector, freed pages are not saved, since another connector may refill them.
+        # A finished request's pages are saved only if no other connector could overwrite them.
         if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
@@ -481,10 +489,11 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the last block boundary of a finished request if KV there is unsaved, or 0.
+        """Returns the token position up to which a finished request must still be saved, or 0.
 
-        The unsaved KV is either the recurrent state, or a block whose last token was not yet known
-        when its step was scheduled.
+        The position is the request's last block boundary. What remains to save is either the
+        recurrent state there, or a block that could not be hashed earlier because its last token
+        was unknown.
         """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
@@ -574,7 +583,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # The workers keep the adapter's digest until the next step, so this save can use it.
+            # Releasing the LoRA adapter is safe, as workers keep its digest until the next step.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -584,7 +593,7 @@ class Scheduler:
         """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # `matched` cannot see partial-block or other connectors' hits, so they are checked here.
+        # Partial-block hits and other connectors' hits only show up now, and may hold stale KV.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -623,15 +632,18 @@ class Scheduler:
                     )
 
     def _plan_save(self, plan: Plan, state: Any, tracked: _Tracked, first: int, end: int) -> None:
-        """Adds saves for the blocks and states that computing tokens [first, end) completes."""
+        """Adds saves for the blocks and recurrent states that this step completes.
+
+        The step computes the request's tokens [first, end).
+        """
         name, unit = tracked.request.request_id, self._unit
-        # Tokens that vLLM recomputes were lost, so they must be saved again.
+        # Tokens that vLLM recomputes must be missing from the store, so they are saved again.
         # The `+ 1` exempts the last token of a fully loaded prompt, which is always recomputed.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
             return
-        # A just-sampled token may not be known yet, in which case its block has no key.
+        # The scheduler may not know the last sampled token yet, and then cannot hash its block.
         keyed = self._extend_keys(tracked, max(end, *(tokens for _, _, tokens in offers), 0))
         keyed = self._save_end(tracked, keyed)
         tracked.saved = max(start, min(end, keyed) // unit * unit)
@@ -643,7 +655,7 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # If vLLM's own hit was longer than the store's, the state at its end is saved too.
+            # If vLLM's prefix cache had the longer hit, that hit's recurrent state is saved too.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
@@ -674,7 +686,7 @@ class Scheduler:
     def _attention_spans(
         self, tracked: _Tracked, tables: Sequence[list[int]], start: int
     ) -> list[kvstore.Span]:
-        """Returns the attention groups' spans to save, from token `start` to `tracked.saved`."""
+        """Returns the attention layers' blocks to save, for the tokens [start, tracked.saved)."""
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
             if group.kind != "state":
@@ -686,11 +698,11 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """Returns the attention spans from the last common block boundary up to `tokens`.
+        """Returns the attention blocks to save along with a mid-block recurrent-state snapshot.
 
-        They accompany a state snapshot inside a block. Later steps may append to the last page
-        during the save, which is safe because the earlier tokens do not change and the store
-        checksums the bytes that it actually read.
+        The snapshot is at position `tokens`. Later steps may append to the last page during the
+        save. That is safe because the earlier tokens do not change, and the store checksums the
+        bytes that it actually read.
         """
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
@@ -703,15 +715,16 @@ class Scheduler:
         return spans
 
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
-        """Returns whether the state at `tokens` is final after this step and usable for a hit.
+        """Returns whether to save the recurrent state at position `tokens`.
 
-        `keyed` is the number of tokens whose blocks have keys.
+        The state must be final after this step, and a hit must be able to end there. The `keyed`
+        argument is the number of tokens whose blocks have been hashed.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
         if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
-        # With speculative decoding, a state after the prompt is only corrected after sampling.
+        # With speculative decoding, a recurrent state past the prompt may include rejected tokens.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _plan_rest(
@@ -758,7 +771,7 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # When NIXL is also used, the handover goes through the store only if the router asks.
+        # With a second connector such as NIXL, the router decides if kvstore hands over the KV.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
@@ -778,16 +791,16 @@ class Scheduler:
                     self.events.on_save_end(number, stored=all(answers))
 
     def on_failed_loads(self, requests: Collection[str], pages: Collection[int]) -> None:
-        """Counts the blocks of failed loads as unread in the store's hit statistics.
+        """Reports to the store's hit statistics how many matched blocks failed to load.
 
-        vLLM reports either failed requests or failed pages. It recomputes everything from a
-        request's first failed page on, so all of those blocks count.
+        vLLM names either the failed requests or the failed pages. All blocks after a request's
+        first failed page count as failed too, because vLLM recomputes them.
         """
         store = self._link.store
         if store is None or not (requests or pages):
             return
         for name, tracked in self._tracked.items():
-            # If the request was preempted since its load, the pages now belong to others.
+            # A request that was preempted after its load no longer owns the loaded pages.
             if tracked.loaded_at != tracked.request.num_preemptions:
                 continue
             failed = (
@@ -809,7 +822,7 @@ class Scheduler:
         if self.events:
             self.events.on_new_weights()
         for tracked in (*self._tracked.values(), *(each[0] for each in self._ended)):
-            # Without keys, the running requests save nothing more.
+            # Dropping the block keys keeps running requests from saving KV of the old weights.
             tracked.keys = tracked.tails = None
             tracked.pending = tracked.match = None
 

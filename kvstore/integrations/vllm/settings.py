@@ -21,7 +21,8 @@ class Settings:
     The fields in `inert`, `tested` and `reasoned` change the KV by rounding at most.
     """
 
-    # These fields are covered by the keys or KV groups, are refused, or are nested configs.
+    # These fields are handled elsewhere: block keys reflect them, or the connector rejects them.
+    # Fields that hold a nested config class are listed here too.
     keyed: str
     inert: str  # No code that computes KV reads these fields.
     # For these fields, a test saves KV with the field set and loads it with the field unset.
@@ -63,7 +64,7 @@ SETTINGS: Final = {
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
         "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
-        # keys.py handles LongRoPE and Llama 4, where the length and generation config do matter.
+        # `max_model_len` and `generation_config` affect only LongRoPE and Llama 4 (see keys.py).
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
         # CUDA graphs replay the same kernels, and cascade attention only splits a softmax in two.
@@ -90,7 +91,7 @@ SETTINGS: Final = {
         keyed="hisparse_config indexer_kv_dtype",
         inert="",
         reasoned=(
-            # These settings select a kernel, whose layout blocks.py converts or adds to the keys.
+            # These settings select an attention kernel, and blocks.py handles its page layout.
             "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
             "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
             "trtllm_ragged_backend use_trtllm_attention "
@@ -100,9 +101,9 @@ SETTINGS: Final = {
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # The precision of queries and indexer scores already varies by GPU in vLLM.
+            # These settings only change precision in ways that already differ between GPU types.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # This flag only affects quantised KV, where other backends quantise queries anyway.
+            # This flag quantises queries, as other backends do anyway when the KV is quantised.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",

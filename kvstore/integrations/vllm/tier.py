@@ -91,13 +91,13 @@ class KvstoreTier(_Base):
                 config, caches, offloading.config, self._options, self.block_size_bytes
             )
             self._block_pool, self.model_config = block_pool, config.model_config
-            # This trial call detects a missing vLLM API now, instead of after a weight update.
+            # Calling this once makes a missing vLLM API fail at startup, not in a weight update.
             self._caches_are_empty()
             watch_engine(self)
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # A hit needs chunks of every KV group, which adaptive eviction would treat separately.
+        # LRU is used, since adaptive eviction would not keep a prompt's KV groups together.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -145,8 +145,8 @@ class KvstoreTier(_Base):
     def _salt_of(self, request: Any) -> bytes:
         """Returns the salt for a request's keys.
 
-        It covers the weight version and which prompt positions are embeddings, since vLLM's hashes
-        omit both.
+        The salt adds two things that vLLM's block hashes omit: the weight version, and which prompt
+        positions hold embeddings instead of token ids.
         """
         if mask := request.prompt_is_token_ids:
             return self.weights.salt + hashlib.sha256(bytes(mask)).digest() + b"mask"
@@ -165,7 +165,8 @@ class KvstoreTier(_Base):
     def _caches_are_empty(self) -> bool:
         """Returns whether all of the engine's other KV caches are known to be empty.
 
-        This is never true beside other tiers or connectors, which keep their KV through a reset.
+        Returns False if other secondary tiers or connectors are configured, because a prefix cache
+        reset does not clear them.
         """
         empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
         return self.alone and all(empty)
@@ -173,22 +174,23 @@ class KvstoreTier(_Base):
     # ---- lookup and load
 
     def on_new_request(self, req_context: Any) -> Any:
-        """Asks vLLM to offer all of a request's chunks, even those already in its CPU tier.
+        """Asks vLLM to save all of a request's chunks here, even those already in its CPU tier.
 
-        The store may have evicted them, and chunks that it still holds are not transferred again.
+        The store may have evicted such chunks. This is cheap, because chunks that the store still
+        holds are not transferred again.
         """
         return _vllm.RequestContext(policy=_vllm.OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        # An unknown request belongs to a peer engine, which may run different weights.
+        # An untracked request comes from a peer engine whose weights may differ, so it misses.
         if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # A preempted request's lookups are reset, since it has saved chunks that missed before.
+        # A preempted request's misses are forgotten, because it may have saved those chunks by now.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -211,7 +213,7 @@ class KvstoreTier(_Base):
         if tracked.outdated:
             self._distrust_caches()  # The request's stale chunks are now in vLLM's CPU tier.
             self._warnings.say("outdated", self._why_outdated())
-        # vLLM ignores a malformed `max_offload_tokens`, so the tier enforces it as 0.
+        # A malformed `max_offload_tokens` must prevent saving, but vLLM itself ignores it.
         elif read_limits(tracked.request.kv_transfer_params).save_end(1):
             self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
             return
@@ -227,10 +229,10 @@ class KvstoreTier(_Base):
         return f"{why} until reset_prefix_cache(reset_connector=True)"
 
     def _chains(self, job: Any, request: Any) -> list[Chain]:
-        """Sorts a job's chunks into runs of consecutive chunks for each KV group.
+        """Sorts a save job's chunks into sequences of consecutive chunks, for each KV group.
 
-        The store evicts a sequence from its end and keeps it on one node, so it needs the order of
-        the chunks and, for full attention, their prefix.
+        The store needs this order to evict a prompt's last chunks first and to keep the prompt on
+        one node. For full attention, each sequence also names the chunks that precede it.
         """
         by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
         for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
@@ -276,7 +278,7 @@ def _chains_of(
     size, step = group.tokens_per_chunk, group.hashes_per_chunk
     whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))
     runs = [(run.start, [(number + 1) * size for number in run]) for run in whole]
-    # A partial chunk at the end of a prompt is saved as a separate run.
+    # A partial chunk at the end of a prompt is saved separately from the full chunks.
     runs += [(end // size, [end]) for end in by_end if end % size]
     for first, ends in runs:
         before = hashes[step - 1 : first * step : step]

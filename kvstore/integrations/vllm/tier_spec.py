@@ -84,8 +84,8 @@ def spec_of(
 def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
     """Returns everything that may affect a chunk's byte layout.
 
-    Only the workers know the attention backend, so the list has the inputs of their choice: vLLM's
-    version, the GPU and the attention options.
+    The layout depends on the attention backend, which only the workers know. The list therefore
+    holds what determines the backend: vLLM's version, the GPU and the attention options.
     """
     cache = vllm_config.cache_config
     literal = VLLM_TIER.is_literal(internals.version())

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.integrations.releases import variable_names
 
-# Keys already reflect these variables through the KV groups, layout, weights or video hashes.
+# These variables need no hashing, because block keys already reflect their effects.
 KEYED: Final = variable_names(
     "VLLM_",
     """
@@ -21,7 +21,7 @@ KEYED: Final = variable_names(
 )
 
 # Engines must agree on these variables to share KV.
-# A variable is listed if it changes expert routing, quantisation, page layout or draft input.
+# These variables change expert routing, quantisation, the page layout or a draft model's input.
 # BATCH_INVARIANT is listed because KV from other engines would break its guarantee.
 SEPARATING: Final = variable_names(
     "VLLM_",
@@ -40,7 +40,7 @@ SEPARATING: Final = variable_names(
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
 # These variables only set build options, paths, addresses, logging, limits or equivalent kernels.
-# NVFP4 dispatch is harmless, since it only moves a quantisation that the checkpoint requires.
+# NVFP4 dispatch does not affect the KV, since it only changes when activations are quantised.
 NEUTRAL: Final = variable_names(
     "VLLM_",
     """

@@ -85,7 +85,10 @@ class WeightVersion:
         self._on_change()
 
     def shared_as(self, namespace_id: bytes) -> str:
-        """Returns an id common to all engines that share keys, or "" if the keys are private."""
+        """Returns an id of the namespace and weight version, or "" if the version is unknown.
+
+        Engines with the same id can share blocks.
+        """
         if self.named:
             return hashlib.sha256(namespace_id + self.salt).hexdigest()
         return "" if self.salt else namespace_id.hex()

@@ -34,7 +34,7 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-# An empty step waits at most this long for a load, since the wait delays new requests.
+# A step with nothing to compute waits only this long for a load, so as not to delay new requests.
 _IDLE_WAIT_S: Final = 0.005
 
 
@@ -53,7 +53,7 @@ class Worker:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
             # vLLM's CPU attention uses AMX without requesting permission from Linux.
-            # A hit can skip the prefill matmuls that enable AMX, which would then cause SIGILL.
+            # AMX is enabled here, or a hit that skips prefill could crash attention with SIGILL.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
         # The layers are listed now, before vLLM adds those that share another layer's KV.
@@ -70,8 +70,8 @@ class Worker:
         # `_pins` holds the page-locking totals that were last reported to the metrics.
         self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
-        # There is one store and cache for each other pipeline split that the worker loads from.
-        # `_cache.fence` and `_cache.drain` also cover the loads from other pipeline splits.
+        # Each entry loads KV that was saved with one other pipeline-parallel layout.
+        # `_cache.fence()` and `_cache.drain()` also cover the loads of the caches in `_others`.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
         # The loads of these requests have finished, whether or not they succeeded.
@@ -194,7 +194,7 @@ class Worker:
     def _loads_by_layer(self, loads: list[Move]) -> bool:
         """Returns whether the step's loads can run layer by layer.
 
-        Blocks saved with another tensor-parallel size or pipeline split can only be loaded whole.
+        They cannot if any block was saved with a different tensor-parallel size or pipeline layout.
         """
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
@@ -326,7 +326,8 @@ class Worker:
         """Returns the requests whose asynchronous load has finished, and the subset that failed."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
-        self._idle = False  # Later calls are vLLM's polls between steps, which must not block.
+        # Only a step's first call may block, since vLLM also polls this method between steps.
+        self._idle = False
         self._drain()
         loaded, self._loaded = self._loaded, set()
         failed = self._failed_loads & loaded
