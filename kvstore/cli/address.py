@@ -29,8 +29,9 @@ def _needed(what: str) -> Any:
 
 
 def optional(what: str, without: str) -> Any:
-    """Builds the --connect option for a command that ignores KVSTORE_ADDRESS. `what` is the help
-    text, and `without` describes what the command does without the option.
+    """Builds the --connect option for a command that ignores KVSTORE_ADDRESS.
+
+    The `what` argument is the help text. The `without` argument is shown as the option's default.
     """
     text = f"{what} {VARIABLE} is not read."
     return typer.Option("--connect", metavar="ADDRESS", help=text, show_default=without)
@@ -40,7 +41,7 @@ Connect = Annotated[str | None, _needed(ANY_STORE)]
 ConnectMasters = Annotated[str | None, _needed(MASTERS)]
 ConnectOrOwn = Annotated[str | None, optional(ANY_STORE, "a store of its own")]
 
-# The positional address and --master remain for scripts written for releases up to 0.3.
+# Scripts written for releases up to 0.3 give the address as an argument or with --master.
 AsArgument = Annotated[
     str | None, typer.Argument(metavar="[ADDRESS]", help="The same as --connect.")
 ]
@@ -50,8 +51,10 @@ AsMaster = Annotated[
 
 
 def given_address(connect: str | None, other: str | None) -> str | None:
-    """Returns the address given on the command line, or None. `other` is the positional address or
-    the value of --master. Raises InvalidArgument if the address is empty or the two differ.
+    """Returns the address given on the command line, or None.
+
+    The `other` argument is the positional address or the value of --master. Raises InvalidArgument
+    if the address is empty, or if --connect gives a different one.
     """
     if connect is not None and other is not None and connect != other:
         raise InvalidArgument(
@@ -65,7 +68,8 @@ def given_address(connect: str | None, other: str | None) -> str | None:
 
 
 def store_address(connect: str | None, other: str | None = None, *, changes: bool = False) -> str:
-    """Returns the address from the command line, or KVSTORE_ADDRESS, or that of the local master.
+    """Returns the address to connect to. The command line takes precedence over KVSTORE_ADDRESS,
+    and the default is the master on this host.
 
     Commands that modify the cluster pass `changes=True`, which prints a note if the address came
     from the environment. Raises InvalidArgument.

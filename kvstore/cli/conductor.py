@@ -18,7 +18,8 @@ from kvstore.conductor.router import ROUTERS
 from kvstore.errors import InvalidArgument
 
 PORT: Final = 8080
-DRAIN_S: Final = 60.0  # Most running responses finish within this shutdown grace period.
+# On shutdown, running responses get this long to finish, which is enough for most of them.
+DRAIN_S: Final = 60.0
 OBJECTIVES: Final = Objectives()
 
 conductor_app = typer.Typer(

@@ -53,7 +53,7 @@ SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=BLOCK_BYTES)
 PROBE_BYTES: Final = 4096
 PROBE_SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
-# This limit on full drive writes per day matches the shipped Prometheus alert.
+# The doctor, like kvstore's Prometheus alert, warns above this many drive writes per day (DWPD).
 DRIVE_WRITES_MAX: Final = 3
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")
@@ -110,7 +110,9 @@ def store_health(node: NodeAddress) -> Iterator[Finding]:
 
 
 def versions() -> Finding:
-    """Returns the software versions and CPU code paths that a bug report should include."""
+    """Returns the software versions for a bug report, and the checksum, hash and copy
+    implementations that were selected for this CPU.
+    """
     python = f"Python {platform.python_version()}, Linux {platform.release()}"
     paths = f"checksums by {_core.crc32c_path()}, digests by {_core.sha256_path()}"
     paths += f", copies by the {_core.copy_loop()} loop"
@@ -129,7 +131,7 @@ def engines() -> Iterator[Finding]:
         try:
             releases.check(version)
         except InvalidArgument as error:
-            # An unsupported engine is only a note, because its adapter may never be used.
+            # An unsupported engine version is not an error, as it may never be used with kvstore.
             yield Finding(releases.adapter, "note", f"{about} is refused", f"{error}.")
             continue
         if untested := releases.warning(version):
@@ -187,7 +189,7 @@ def _gpu_paths(count: int, found: str) -> Finding:
 
 
 def devices() -> Finding:
-    """Lists the GPUs and reports whether their direct copy path passes its self-test."""
+    """Lists the GPUs, and reports whether direct copies to and from them pass a self-test."""
     names, version, error = _core.devices()
     if names:
         driver = f"driver for CUDA {version // 1000}.{version % 1000 // 10}"
@@ -260,7 +262,7 @@ def _ucx(node: NodeAddress, version: str, missing: str) -> Finding:
 
 
 def free_port(port: int, of: str) -> Finding:
-    """Checks whether a daemon's default port is free. `of` is the daemon's subcommand."""
+    """Checks whether a daemon's default port is free. The `of` argument names the daemon."""
     about = f"port {port}"
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -311,7 +313,9 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
 
 
 def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
-    """Returns `spec` with the token's tenant, since a tenant can open only its own namespaces."""
+    """Returns a copy of `spec` for the tenant that the auth token belongs to, because a tenant can
+    open only its own namespaces.
+    """
     return replace(spec, tenant=tenant_in(secret))
 
 
@@ -355,14 +359,15 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
             transport, usage = store.transport, store.usage()
-            if came:  # The probe block came back, so a failure of the removal points to a disk.
+            # Put and get have worked, so if deleting the test block fails, a disk is to blame.
+            if came:
                 advice = CAUSES["disk_off"].remedy
             try:
                 store.remove(name)
             except KvstoreError:
                 usage = store.usage()
                 if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
-                    # The error is ignored only if a disk is offline, which is reported below.
+                    # No disk is offline, so the disk check below would not report this error.
                     raise
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)

@@ -105,7 +105,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Leave room for the previous pool, which may still be pinned, and for the ranks' buffers.
+        # Free memory must also fit the ranks' buffers and an earlier test's still-pinned pool.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -180,7 +180,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # The target is at least one second, because the measured time includes connecting.
+        # Even a tiny pool is allowed one second to pin, because the timing includes connecting.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]
@@ -234,8 +234,8 @@ class _Steps:
 
 
 def _ability(about: str, whys: Sequence[str], advice: str) -> Finding:
-    """Combines per-GPU results into one finding. `whys` has each GPU's failure reason, or an empty
-    string if that GPU passed.
+    """Combines per-GPU results into one finding. The `whys` list has each GPU's failure reason, or
+    an empty string if that GPU passed.
     """
     if failed := [f"GPU {number}: {why}" for number, why in enumerate(whys) if why]:
         return Finding(about, "broken", "; ".join(failed), advice)

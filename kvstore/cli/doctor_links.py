@@ -13,7 +13,7 @@ from kvstore.cli.doctor_memory import Finding
 
 # This table maps a link speed in GT/s to its PCIe generation.
 _GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
-# A GPU needs five checksum threads: a core verifies about 10 GB/s, and PCIe 5 carries 50 GB/s.
+# Checksums need five threads per GPU: a core verifies about 10 GB/s, and PCIe 5 carries 50 GB/s.
 _CHECKERS_MIN: Final = 5
 
 
@@ -74,7 +74,7 @@ def _iommu(devices: Sequence[Path]) -> Finding:
 
 def _confidential_computing() -> Finding:
     about = "confidential computing"
-    # NVML fills in three fields: the environment, whether the feature is on, and developer mode.
+    # NVML's confidential computing state has three fields: environment, on/off, and developer mode.
     state = (ctypes.c_uint * 3)()
     try:
         nvml = ctypes.CDLL("libnvidia-ml.so.1")

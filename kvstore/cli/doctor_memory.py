@@ -61,7 +61,7 @@ def _sizing(
     host: _core.HostMemory, dram_bytes: int | None, ranks: int, in_huge_pages: bool
 ) -> Finding:
     pool = dram_bytes or EXAMPLE_BYTES
-    # Only reserved huge pages lower the estimate, because transparent ones are not guaranteed.
+    # The page table estimate ignores transparent huge pages, as the kernel may not grant them.
     tables = sizing.page_table_bytes(
         pool, sizing.HUGE_PAGE_BYTES if in_huge_pages else sizing.PAGE_BYTES
     )

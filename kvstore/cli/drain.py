@@ -17,7 +17,7 @@ from kvstore.errors import InvalidArgument, NodeUnavailable
 
 TIMEOUT_NS: Final = 5 * 10**9
 POLL_S: Final = 0.2
-# The command waits this long for a lost master, because a restarted master resumes the drain.
+# If the master goes down, the command waits this long for it to restart and resume the drain.
 MASTER_AWAY_S: Final = 10.0
 COUNT_S: Final = 600.0
 FAILURES: Final = {
@@ -127,7 +127,7 @@ def _follow(node: str, token: bytes) -> _core.DrainProgress:
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    # The deadline starts out expired, so that draining a node without a master fails at once.
+    # If the node has no master to begin with, the command fails at once instead of waiting for one.
     gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)

@@ -52,8 +52,8 @@ NAMESPACES_SHOWN: Final = 10
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
-    """Fetches hit statistics from each server, and returns those whose hit-ratio curve is based on
-    the most blocks. Raises NodeUnavailable or NodeRefused if every request fails.
+    """Asks every server for its hit statistics, and returns the reply that is based on the most
+    blocks. Raises NodeUnavailable or NodeRefused if every request fails.
     """
     answers, reasons = [], []
     for server in [servers] if "/" in servers else servers.split(","):
@@ -162,8 +162,9 @@ def _read_tokens(path: Path) -> list[int]:
 def _explain(
     server: str, token: bytes, space: NamespaceDemand, ids: list[int], sizes: tuple[int, ...]
 ) -> Explanation | None:
-    """Explains the prompt's best match among the tensor-parallel `sizes`. Returns None if the keys
-    cannot be computed, because the namespace's spec is unknown or has a secret salt.
+    """Looks the prompt up for each tensor-parallel size in `sizes`, and explains the best match.
+    Returns None if the keys cannot be computed, because the namespace's spec is unknown or has a
+    secret salt.
     """
     if not space.spec or "salt" in space.spec:
         return None
@@ -194,7 +195,7 @@ def _title(space: NamespaceDemand) -> str:
 
 def split_warnings(demand: Demand) -> list[str]:
     """Returns warnings about models whose engines use different namespaces and so share no blocks.
-    Each warning compares one namespace with the model's busiest.
+    Each warning compares one namespace with the busiest namespace of the same model.
     """
     warnings = []
     for first, other in demand.split_models():
@@ -208,7 +209,9 @@ def split_warnings(demand: Demand) -> list[str]:
 
 
 def headline_lines(demand: Demand) -> list[str]:
-    """Returns text lines with the sources of recent prompt tokens and the store's hit ratio.
+    """Returns text lines that show the store's hit ratio, and what share of recent prompt tokens
+    came from the engines' caches, from the store, or from prefill.
+
     REQUIRES: at least one token was looked up.
     """
     recent, lines = demand.recent, []
@@ -227,7 +230,7 @@ def headline_lines(demand: Demand) -> list[str]:
 
 
 def headline_fields(demand: Demand) -> dict[str, Any]:
-    """Returns the hit ratio and the sources of recent prompt tokens, for --json output."""
+    """Returns the hit ratio and a breakdown of how recent prompt tokens were served, for --json."""
     return {
         "hit_ratio": demand.hit_ratio,
         "hit_ratio_period_s": demand.period_s or None,
@@ -278,7 +281,7 @@ def _print_hit_stats(demand: Demand, as_json: bool) -> None:
         for justify in ("right", "right", "left", "left"):
             table.add_column(justify=justify)
         saved, found = saved_tokens([space]), space.hit_tokens
-        # Failed reads are not counted per tier, so the SSD's part of the hits is prorated.
+        # Failed reads are not counted per tier, so they reduce DRAM and SSD hits proportionally.
         on_ssd = saved * found["ssd"] // max(1, sum(found.values()))
         rows = [(saved - on_ssd, "hit", "was in DRAM"), (on_ssd, "hit", "was on an SSD")]
         rows += [(count, cause, SENTENCES[cause]) for cause, count in misses_of(space)]

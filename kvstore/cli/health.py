@@ -49,7 +49,8 @@ class _Answer:
     version: str
     status: MasterStatus | None = None
     report: Mapping[str, Any] | None = None
-    leader: str = ""  # Only masters older than 0.5 report the leader's name in this field.
+    # Masters older than release 0.5 report the leader's name here; newer ones leave it empty.
+    leader: str = ""
 
     @property
     def authority(self) -> tuple[bool, ...]:
@@ -97,8 +98,10 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """Returns the problems of the replying master itself. Its own health report is used if there is
-    one, because that report ignores brief stalls.
+    """Returns the health problems that concern the master that sent this reply.
+
+    They are taken from the master's health report, which ignores brief stalls. If the reply has no
+    report, they are derived from the master's current status.
     """
     if (own := answer.status) is None:
         return []
@@ -107,9 +110,10 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 
 
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
-    """Adds a problem for each master in `errors`, unless at least as many silent masters are
-    already listed. The two lists cannot simply be merged, because etcd and --connect may use
-    different names for the same master.
+    """Adds a health problem for each master that this command could not reach.
+
+    Nothing is added if `problems` already lists that many unresponsive masters. Counts are compared
+    instead of names, because etcd and --connect may name the same master differently.
     """
     silent = [each for each in problems if each.cause == "master_silent"]
     if len(errors) <= len(silent):

@@ -41,7 +41,7 @@ def mooncake_command(
             print(folder)
             return
         paths = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
-        # SGLang would otherwise start Mooncake's transfer engine, which kvstore does not use.
+        # This variable stops SGLang from starting Mooncake's transfer engine, which is not needed.
         environment = {"SGLANG_HICACHE_MOONCAKE_REUSE_TE": "0", **os.environ, "PYTHONPATH": paths}
         sys.stdout.flush()
         try:

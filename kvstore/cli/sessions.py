@@ -49,7 +49,7 @@ def sessions_command(
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
-        # A node that is queried directly lists itself with number 0, and must not be asked twice.
+        # Node number 0 means the server at `address` itself, which must not be queried twice.
         members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:
@@ -69,7 +69,7 @@ def sessions_command(
 
 
 def _sessions_at(server: str, paths: str, token: bytes) -> tuple[list[dict[str, Any]], str]:
-    """Returns a server's client sessions, oldest first, and an error text if some are missing."""
+    """Returns a server's client sessions, oldest first, and an error if the list is incomplete."""
     try:
         sessions, whole = _core.sessions_at(paths, token, TIMEOUT_NS)
     except KvstoreError as error:

@@ -209,8 +209,10 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
 
 
 def _age_text(node: dict[str, Any]) -> str:
-    """Formats a node's eviction age, or returns "has room" if over 5% of its pool is free. The
-    threshold is needed because even a full node has a little free space at times.
+    """Formats a node's eviction age, which is how long an unused block stays before it is evicted.
+
+    Returns "has room" instead if over 5% of the pool is free. The threshold is not zero, because
+    even a node that is evicting has a little free space at times.
     """
     if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
         return ""

@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A smaller quota without a unit is rejected, because the user probably forgot the unit.
+# A quota below this number needs an explicit unit, because the user is unlikely to mean bytes.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -119,7 +119,7 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        # The hint is for terminals only, since a script may capture stderr along with the token.
+        # The note goes only to a terminal, as a script may capture stderr along with the token.
         if master is None and sys.stderr.isatty():
             note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 
@@ -306,8 +306,10 @@ def clear(
 
 
 def _unheard(master: str, secret: bytes) -> list[str]:
-    """Returns the nodes that have not reported since the master started, so that their namespaces
-    are unknown. The list is empty if the master is older than 0.5.
+    """Returns the nodes that have not reported to the master since the master started.
+
+    The master does not know which namespaces these nodes hold. The list is empty if the master is
+    older than release 0.5.
     """
     try:
         return list(call(master, secret, {"do": "unheard"})["nodes"])
@@ -339,7 +341,7 @@ def tenants_table(tenants: Iterable[Mapping[str, Any]]) -> Table:
 
 
 def table_of(names: Iterable[str], numbers: Iterable[str]) -> Table:
-    """Returns an empty table with left-aligned `names` columns, then right-aligned `numbers`."""
+    """Returns an empty table with left-aligned text columns, then right-aligned numeric columns."""
     table = Table(box=None)
     for title in names:
         table.add_column(title, overflow="fold", min_width=ID_SHOWN if title == "id" else None)

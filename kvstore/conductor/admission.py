@@ -72,7 +72,7 @@ def refuse_on_arrival(
 def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float) -> str | None:
     """Returns the reason to reject a request after its prefill, or None to let it decode.
 
-    Only the baseline policy checks TBT this late.
+    Only the admission policy named "baseline" checks the time between tokens after the prefill.
     """
     return "decode, late" if admission == "baseline" and tbt_s > objectives.tbt_s else None
 
@@ -80,7 +80,7 @@ def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float
 def why_unattainable(
     objectives: Objectives, cost: CostModel, tokens: int, cached_tokens: int = 0
 ) -> str:
-    """Returns why this prompt would miss an objective even on an idle engine, or else ""."""
+    """Returns why this prompt would miss a latency SLO even on an idle engine, or else ""."""
     first_s, next_s = cost.prefill(tokens, cached_tokens), cost.step(1, tokens)
     for what, expected_s, limit_s in (
         ("the first token is expected after", first_s, objectives.ttft_s),

@@ -38,10 +38,10 @@ Body = dict[str, Any]
 
 
 def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
-    """Returns the /tokenize request for a prompt, and the pieces that it does not cover.
+    """Returns the /tokenize request for a prompt, and the remainder of the prompt.
 
-    The request ends before the prompt's first media item. For a batch of prompts, it covers only
-    the first prompt.
+    Only the text before the first image or other media is tokenised, and everything from there on
+    is the remainder. For a batch of prompts, only the first prompt is used.
     """
     if path in DIALECTS:
         body = DIALECTS[path](body)
@@ -104,9 +104,10 @@ def answer_tokens(body: Body) -> int | None:
 
 
 def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
-    """Returns False if an engine would reject the request's output length.
+    """Returns False if the requested output length is not positive or overflows the context.
 
-    A prefill engine is asked for only one token, so it would not detect this error.
+    In disaggregated serving, the prefill engine would not detect this error, because it is asked
+    for only one token.
     """
     wanted = answer_tokens(body)
     return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
@@ -115,8 +116,8 @@ def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
 def for_prefill(path: str, body: Body, node: str) -> bytes:
     """Returns the request for the prefill engine, which by vLLM's convention asks for one token.
 
-    `node` is the store node that should receive the KV. The field is sent even if it is empty, so
-    that the kvstore connector also responds when the engine has several connectors.
+    `node` is the store node that should receive the KV. Even an empty `node` is sent, because in an
+    engine with several KV connectors, that parameter makes kvstore's connector respond.
     """
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
@@ -135,11 +136,12 @@ def object_of(answer: bytes) -> Body:
 
 
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
-    """Returns why the decode engine cannot load the prefill engine's KV, or "" if it may.
+    """Returns why the decode engine cannot load the prefill engine's KV, or "" if nothing is known
+    to prevent that.
 
-    `params` is the prefill response's `kv_transfer_params`. `readable` lists the namespaces that
-    the decode engine loads from. The list is empty if they are unknown, and its first item is empty
-    if the engine shares no blocks.
+    `params` is the prefill response's `kv_transfer_params`. The `readable` list has the namespaces
+    that the decode engine loads from, and is empty if they are unknown. An empty first namespace
+    means that the decode engine shares no blocks with other engines.
     """
     if params is None:
         return "does it have the kvstore connector?"
@@ -161,8 +163,9 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 def for_decode(text: bytes, params: Body) -> bytes:
     """Returns the client's request with the prefill engine's `kv_transfer_params` added.
 
-    NIXL frees a prompt's pages after their first read, but each choice of a request reads them. A
-    request for several choices therefore gets only kvstore's parameters.
+    If the request asks for several completions (n > 1), NIXL's parameters are left out. Every
+    completion would read the prompt's KV from the prefill engine, but NIXL frees that KV after the
+    first read.
     """
     body = json.loads(text)
     if "remote_block_ids" in params and body.get("n") not in (None, 1):
@@ -181,7 +184,8 @@ def past_greeting(beginning: bytes) -> bytes:
 def only_greets(beginning: bytes) -> bool:
     """Returns whether a /v1/responses stream has so far sent only its opening status events.
 
-    Returns False for a background response, because its client needs the response id at once.
+    Returns False if the request set `background: true`, because such a client needs the response id
+    at once.
     """
     if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
         return False

@@ -36,7 +36,7 @@ from kvstore.errors import InvalidArgument
 
 CHUNK_TOKENS: Final = 8_192  # A pipelined prefill splits its prompt into chunks of this size.
 DECODE_S: Final = 100.0  # The load forecast assumes this decode duration by default.
-# As `Route.source`, this value means a store node that is not local to any candidate engine.
+# `Route.source` has this value if the prefix is copied from a store node with no candidate engine.
 STORE: Final = -1
 
 
@@ -44,7 +44,8 @@ STORE: Final = -1
 class ConductorOptions:
     """Configures the scheduler. The constructor raises InvalidArgument for invalid values."""
 
-    prefill_instances: int  # A pipeline group counts as one prefill instance.
+    # Instances that form one pipeline-parallel group count as a single prefill instance.
+    prefill_instances: int
     decode_instances: int
     router: str = "kvcache_centric"
     admission: str = "none"
@@ -55,7 +56,7 @@ class ConductorOptions:
     seed: int = 0  # Only the random router uses the seed.
     # A prompt with fewer uncached tokens than this is prefilled on its decode instance.
     local_tokens: int = 0
-    # This LRU limit (0 for none) bounds the prefix index when engines do not report evictions.
+    # The prefix index is capped at this many blocks (0: no cap), as evictions may go unreported.
     remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
@@ -66,7 +67,7 @@ class ConductorOptions:
                 raise InvalidArgument(f"{name}={getattr(self, name)!r}; use {', '.join(known)}")
 
     def prefill_times(self, alone_s: float, tokens: int, cached_blocks: int) -> tuple[float, float]:
-        """Returns the latency of a pipelined prefill, and how long it occupies the first stage.
+        """Returns the latency of a pipeline-parallel prefill, and the first stage's busy time.
 
         `alone_s` is the time that the same prefill would take on a single instance.
         """
@@ -82,21 +83,23 @@ class Outlook:
     """
 
     prefill: Sequence[int]
-    decode: Sequence[int]  # Without decode instances, the prefill instance also decodes.
+    # If this list of decode instances is empty, the prefill instance also decodes.
+    decode: Sequence[int]
     # `queues_s` maps each instance to the queueing delay of a new prompt.
     queues_s: Mapping[int, float]
     cost: CostModel
     # `others` counts, for each instance, the running requests that bypassed the conductor.
     others: Mapping[int, int] = field(default_factory=dict)
-    # `held` maps each instance to the prefix length, in blocks, that the master found on its node.
+    # For each instance, this is how many of the prompt's leading blocks its local store node holds.
     held: Mapping[int, int] = field(default_factory=dict)
     stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
-    # The handover lasts from the end of the prefill to the decode instance's first token.
+    # This is the predicted time from the end of the prefill to the decode instance's first token.
     handover_s: float = 0.0
     decode_s: float = DECODE_S
     enforce_ttft: bool = True  # If False, the request is never rejected for its predicted TTFT.
     enforce_tbt: bool = True
-    compared: bool = False  # If True, the decision includes the prediction for every candidate.
+    # If True, the routing decision also lists the predicted TTFT of every candidate instance.
+    compared: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +115,7 @@ class Decision:
     ttft_s: float
     outlook: Outlook
     routes: Sequence[Route]  # Every candidate's route is listed if `Outlook.compared` is set.
-    # `known_blocks` is the prefix length that the chosen instance had cached before this request.
+    # The chosen instance had already cached this many of the prompt's leading blocks.
     known_blocks: int
 
 
@@ -128,7 +131,7 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # `_coming` counts the requests assigned to each decode instance, even during prefill.
+        # Requests count here from the moment they are assigned a decode instance, before prefill.
         self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
         # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
@@ -159,7 +162,7 @@ class Conductor:
         split = bool(view.decode) and not near
         places = list(near or view.prefill)
         if outlook is not None and options.router in ("cache_aware", "kvcache_centric"):
-            # Engines that share a node can tie, so prefer the one that served this prefix before.
+            # Engines on one store node can tie, so prefer the engine that served the prefix before.
             places.sort(key=lambda i: -remembered[i])
         own = {i: max(remembered[i], view.held.get(i, 0)) for i in places}
         chosen, routes = self._route(now, Prompt(tokens, options.block_tokens), own, view)
@@ -223,7 +226,7 @@ class Conductor:
         )
 
     def given_up(self, decision: Decision) -> None:
-        """Removes an admitted request that ends before decoding from its instance's load."""
+        """Stops counting an admitted request as load, because it has ended before decoding."""
         self._coming[decision.decode] -= 1
         self._forecasts[decision.decode].finish(decision.prefilled_s)
 
@@ -236,7 +239,9 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Returns the decode instances that have enough of the prompt cached to prefill locally."""
+        """Returns the decode instances that have so much of the prompt cached that they can prefill
+        the rest themselves.
+        """
         if not self.options.local_tokens:
             return []
         size = self.options.block_tokens
@@ -257,7 +262,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # The infinite queue makes the store a source of blocks that is never picked to prefill.
+            # The store is a dummy candidate to copy from; its infinite queue keeps it from winning.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:
@@ -269,7 +274,9 @@ class Conductor:
         return named(chosen), [named(each) for each in routes[: len(own)]]
 
     def _send(self, now: float, chosen: Route, cost: CostModel) -> None:
-        """Reserves the source instance's network link for the blocks that the route copies."""
+        """If the prefix is copied from another instance, marks that instance's network link as busy
+        for the duration of the copy.
+        """
         if chosen.source is not None and chosen.source != STORE:
             sent_s = cost.transfer(chosen.copied_blocks * self.options.block_tokens)
             begin_s = max(now, self._sending_until_s[chosen.source])

@@ -50,11 +50,12 @@ class FailedAttempts:
 class ParsedPrompt:
     """Holds the facts about a request's prompt that the scheduler needs."""
 
-    # The base model selects the cost model, and is empty if no engine lists the requested model.
+    # LoRA adapters use their base model's latency predictions. The name is "" for an unknown model.
     base_model: str
     # Exact token ids come first, followed by placeholders for any part that no engine tokenised.
     tokens: npt.NDArray[np.uint32]
-    media_tokens: int  # This many of the tokens are placeholders for images, audio and other media.
+    # This many entries of `tokens` are placeholders for images, audio and other media.
+    media_tokens: int
     # These keys identify the prompt's blocks in the scheduler's prefix index.
     keys: Sequence[bytes]
     held: Held
@@ -71,15 +72,16 @@ class RequestContext:
     body: bytes
     prompt: ParsedPrompt
     failures: FailedAttempts
-    # These engines serve the request's model, or hold the response that the request continues.
+    # These engines serve the requested model, or own the request's `previous_response_id`.
     engines: Sequence[Engine]
     # This callback returns an up-to-date `engines` list before a failover.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # A request at a sleeping engine may move to another engine with this model; None forbids that.
+    # If set, a request stuck at a sleeping engine fails over to another engine with this model.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0
-    prefill_engine: Engine | None = None  # This engine has answered the prefill-only request.
+    # In disaggregated serving, this is the engine that has run the request's prefill.
+    prefill_engine: Engine | None = None
     # `prefill_refusal` is the prefill engine's HTTP error status, or 0 for no error.
     prefill_refusal: int = 0
     prefill_usage: Body | None = None

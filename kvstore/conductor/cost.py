@@ -29,7 +29,8 @@ class CostModel:
     accelerators: int  # One instance has this many GPUs.
     prefill_s: float  # Every prefill has this fixed overhead.
     prefill_token_s: float  # Each uncached token adds this much prefill time.
-    prefill_pair_s: float  # Attention adds this time, multiplied by tokens**2 - cached_tokens**2.
+    # A prefill's attention takes this coefficient times (tokens**2 - cached_tokens**2) seconds.
+    prefill_pair_s: float
     token_bytes: int  # The KV of one token has this size.
     link_bytes_per_s: float  # An instance's network has this bandwidth in each direction.
     load_bytes_per_s: float  # An instance loads KV from DRAM into its GPUs at this rate.
@@ -81,7 +82,7 @@ def pipelined(alone_s: float, chunks: int, stages: int) -> tuple[float, float]:
     return share_s * (chunks + stages - 1) / chunks, share_s
 
 
-# Prefill times fit five lengths (8k to 128k) in Figure 14 of Mooncake's FAST paper within 0.5%.
+# Prefill times match Figure 14 of Mooncake's FAST paper within 0.5%, from 8k to 128k tokens.
 # Decode times come from Figure 2 of Mooncake's arXiv report and Figure 14 of its FAST paper.
 A800_LLAMA_70B: Final = CostModel(
     name="a800-llama-70b",
@@ -97,7 +98,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# In a complete serving system, each request adds much more to a decode step than in A800_LLAMA_70B.
+# This preset uses decode times from end-to-end serving, which grow much faster with batch size.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",

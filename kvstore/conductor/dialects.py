@@ -133,7 +133,10 @@ def _qualified(namespace: Any, name: Any) -> Any:
 
 
 def _functions(tools: Any, namespace: Any = None) -> Iterator[Body]:
-    """Yields the client-side tools in chat format. Server-side tools never reach the template."""
+    """Yields the tools that the client executes, in the format of /v1/chat/completions.
+
+    Tools that the server executes are skipped, because they never appear in the prompt.
+    """
     for tool in _objects(tools):
         kind, name = tool.get("type"), _qualified(namespace, tool.get("name"))
         if kind == "namespace":
@@ -157,7 +160,8 @@ def _message_of_item(item: Body) -> Body:
         return {"role": "assistant", "reasoning": _text(thoughts[:1])}
     if "role" not in item:
         return {"role": "user", "content": _content(item)}
-    parts = _objects(item.get("content"))  # vLLM keeps only the first part of an assistant message.
+    # Only the first content part of an assistant message is used, as in vLLM.
+    parts = _objects(item.get("content"))
     return {
         "role": item["role"],
         "content": _content(parts[: 1 if item["role"] == "assistant" else None]),

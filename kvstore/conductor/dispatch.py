@@ -128,7 +128,9 @@ class Dispatcher:
                 self._conductor.given_up(decision)
 
     def _replicate(self, context: RequestContext, decision: Decision, engine: Engine) -> None:
-        """Asks the master to copy the prefix to the engine's node, if the route needs a copy."""
+        """Asks the master to copy the prompt's cached prefix to the engine's local store node, if
+        the scheduler has decided to use a longer prefix from another node.
+        """
         held = context.prompt.held
         if decision.route.source is None or self.holders is None or engine.identity is None:
             return
@@ -232,7 +234,7 @@ class Dispatcher:
                 self._warn(context.prefill_engine, f"{said} that a decode engine takes")
         if flight.first_s is not None:
             engine.queue.streamed(self._clock(), flight, piece.count(b"\n\n"))
-        # A background response sends status events early, which must not count as its first token.
+        # The status events that open a /v1/responses stream must not count as the first token.
         elif bodies.past_greeting(piece):
             self._first_token(context, engine, flight)
             self._figures.tokens["prompt"] += flight.tokens
@@ -274,7 +276,7 @@ class Dispatcher:
         finally:
             engine.queue.ended(self._clock(), flight)
             if flight.first_s is None and engine.number == decision.route.instance:
-                # The scheduler recorded the prompt as cached, but the engine never finished it.
+                # The prefill never finished, so undo the scheduler's record of its new blocks.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
     def _waited_in_vain(
@@ -282,8 +284,9 @@ class Dispatcher:
     ) -> bool:
         """Returns whether a client's disconnect is evidence that the engine has stalled.
 
-        The response must be overdue, and a non-streamed one is due only with its last token.
-        Requests with media never count, because media may be slow to fetch.
+        A disconnect counts only if the first token was overdue, or the last token for a
+        non-streamed request. Requests with media never count, because the engine may be slow to
+        download the media.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:

@@ -31,12 +31,13 @@ from aiohttp import (
 
 from kvstore.conductor.bodies import first_error, only_greets
 
-# Support for /render is rechecked at this interval, as an engine may restart with other flags.
+# Support for vLLM's /render API is rechecked this often, as an engine may restart with new flags.
 ROUTES_KNOWN_S: Final = 60.0
-TOKENIZE_S: Final = 1.0  # Tokenising times out after this long, plus the same again per MiB.
+# The timeout for tokenising a prompt is TOKENIZE_S * (1 + the request's size in MiB).
+TOKENIZE_S: Final = 1.0
 PAGE_S: Final = 2.0  # `PAGE_S` is the timeout for small GET requests, such as /metrics.
 SILENCE_S: Final = 5.0  # An engine that sends nothing for this long during a probe is hung.
-# This timeout exceeds the 20 s after which SGLang fails its own health check.
+# SGLang's /health can take 20 s to report a failure, so the conductor waits longer than that.
 COMPUTED_HEALTH_S: Final = 30.0
 LOOP: Final = 508  # The conductor returns this HTTP status when it receives its own request.
 # These headers are not forwarded, as they are hop-by-hop or become wrong after decompression.
@@ -49,7 +50,7 @@ NOT_PASSED_ON: Final = frozenset(
 )
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
-# ServerTimeoutError means that connecting failed, because the session sets no read timeout.
+# Only a connect timeout is set, so ServerTimeoutError means that the request was never sent.
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
 # These errors mean that the conductor itself is out of file descriptors, memory or ports.
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
@@ -69,7 +70,7 @@ class Page(NamedTuple):
 
 
 class Original(NamedTuple):
-    """Holds a client's unconverted request, for engines that can tokenise it through /render."""
+    """Holds a request exactly as the client sent it, for tokenising with vLLM's /render API."""
 
     path: str
     body: bytes
@@ -95,7 +96,9 @@ class EngineFailed(Exception):
 
     @property
     def reached(self) -> bool:
-        """Returns whether the engine worked on the request, so the request may be at fault."""
+        """Returns whether the engine failed after it had begun to process the request, in which
+        case the request itself may have caused the failure.
+        """
         return self.kind in (Failure.DISCONNECTED, Failure.ERROR)
 
 
@@ -104,9 +107,9 @@ class Endpoint:
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        # Each request that awaits its first byte has a future here; resolving it fails the request.
+        # Each request waiting for its response has a future here, which is used to abort the wait.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
-        # `_recallable` maps each request that may fail over to its sequence number and model.
+        # These requests can fail over if the engine sleeps; values are (sequence number, model).
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
@@ -126,8 +129,9 @@ class Endpoint:
     ) -> tuple[ClientResponse, bytes]:
         """Sends a request, and returns the response and its first bytes. Raises EngineFailed.
 
-        The response stays open until `stack` closes. `recall_for` is the model that another engine
-        must serve to take the request over if this engine falls asleep; None forbids a takeover.
+        The response stays open until `stack` closes. If this engine enters sleep mode, the request
+        can fail over to another engine that serves the model named by `recall_for`. Pass None to
+        disable that failover.
         """
         begun = asyncio.ensure_future(self._first_bytes(stack, request, body))
         ended: asyncio.Future[EngineFailed] = asyncio.get_running_loop().create_future()
@@ -161,8 +165,8 @@ class Endpoint:
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
         """Withdraws waiting requests from a sleeping engine, so that they fail over.
 
-        A request is withdrawn if its sequence number is at least `since`, it has received no
-        response bytes, and another engine serves its model.
+        A request is withdrawn if its sequence number is at least the `since` argument, it has
+        received no response bytes, and another engine serves its model.
         """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
@@ -188,7 +192,11 @@ class Endpoint:
         return upstream, first
 
     def _marked(self, headers: Headers) -> Headers:
-        """Adds the conductor's Via header, which a client's Via header would otherwise replace."""
+        """Appends the conductor's Via header, which is used to detect forwarding loops.
+
+        The header is already a session default, but aiohttp would drop that default if the client
+        also sent a Via header.
+        """
         return [*headers, *self._session.headers.items()]
 
     async def more(self, upstream: ClientResponse) -> bytes:
@@ -244,7 +252,8 @@ class Endpoint:
     async def _can_render(self, credentials: Headers) -> bool:
         """Returns whether the engine has vLLM's /render routes.
 
-        One flag enables them all, so it is enough that one of them answers a GET with status 405.
+        One vLLM flag enables all of these routes, so only one is tested. The route accepts only
+        POST, so status 405 in reply to a GET shows that it exists.
         """
         if time.monotonic() >= self._renders_known_until_s:
             status = (await self.get("/v1/messages/render", credentials)).status
@@ -275,8 +284,8 @@ class Endpoint:
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
         """Checks the engine's /health, and raises EngineFailed if the check fails.
 
-        Calls `on_late` if the check takes longer than `late_s`. The open requests of a hung engine
-        are failed. Those of an engine that has only stopped listening are left to finish.
+        Calls `on_late` if the check takes longer than `late_s`. If the engine hangs, its in-flight
+        requests are aborted. If it only refuses new connections, they are left to finish.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
@@ -285,7 +294,7 @@ class Endpoint:
                 on_late()
             waited_s, limit_s = late_s, SILENCE_S
             while not await finishes_within(asked, limit_s - waited_s):
-                # SGLang's check queues behind prefills, so keep waiting while /v1/models responds.
+                # SGLang's /health queues behind prefills, so keep waiting if /v1/models responds.
                 may_extend = self.computes_health and limit_s < COMPUTED_HEALTH_S
                 if not may_extend or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError

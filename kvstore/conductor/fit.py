@@ -24,7 +24,7 @@ PREFILL_COLUMNS: Final = ("tokens", "cached_tokens", "seconds")
 DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
 LENGTHS_MIN: Final = 3  # A quadratic fit needs at least three different prompt lengths.
 OFF_MAX: Final = 0.25  # A fit is rejected if its median relative error exceeds this limit.
-# A term is dropped if it contributes less than this fraction of every sample's time.
+# A regression term is dropped if it accounts for less than this fraction of each measured time.
 _NOTHING: Final = 1e-6
 Rows = npt.NDArray[np.float64]
 
@@ -83,8 +83,9 @@ def factors_of(
 ) -> list[float]:
     """Returns a non-negative least-squares coefficient for each term.
 
-    Each sample's error is divided by its entry in `units`, which defaults to `seconds`. `rcond` is
-    the cutoff of `numpy.linalg.lstsq`, and makes nearly collinear terms share their weight.
+    Each sample's error is divided by its entry in `units`, or by default by its measured time.
+    `rcond` is passed to `numpy.linalg.lstsq`, and keeps the fit stable if terms are nearly
+    collinear.
     """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]

@@ -35,13 +35,16 @@ from kvstore.conductor.scrape import (
 from kvstore.daemon.log import Log
 
 WATCH_S: Final = 2.0  # Engines are probed, and the engine list is reread, at this interval.
-REPROBE_S: Final = 0.05  # Probes of a suspect engine are at least this far apart.
-FORGET_S: Final = 300.0  # An engine that is away for longer is assumed to have lost its cache.
+# A failed request triggers an early health check, but checks stay at least this far apart.
+REPROBE_S: Final = 0.05
+# An engine that has been down or removed for this long is assumed to have lost its prefix cache.
+FORGET_S: Final = 300.0
 # Startup and requests wait at most this long for the engines' metrics and model lists.
 GREET_S: Final = 1.0
 # Client requests trigger at most one refresh of the model lists in this interval.
 ASK_AGAIN_S: Final = 1.0
-LOCKED_S: Final = 10.0  # A model list that requires a client's API key is refreshed at this age.
+# If an engine's /v1/models needs an API key, it is refetched this often using a client's key.
+LOCKED_S: Final = 10.0
 # This table gives the log level and message for each state in which an engine stops serving.
 LOGGED: Final = {
     State.STALLED: ("warning", "engine gives no first tokens, others are asked"),
@@ -66,11 +69,12 @@ class Engine:
     models: dict[str, dict[str, Any]] | None = None
     listed_s: float = -math.inf
     metrics: EngineMetrics = field(default_factory=EngineMetrics)
-    # A sleep status route is dropped from this list once the engine turns out not to have it.
+    # These URL paths are polled for the engine's sleep state; unsupported ones are dropped.
     sleep_pages: Sequence[str] = SLEEP_PAGES
     says_asleep: bool = False
     scrapes_begun: int = 0
-    scrape_applied: int = 0  # A scrape with a lower sequence number than this is stale.
+    # This is the number of the newest metrics scrape applied; late results of older ones are stale.
+    scrape_applied: int = 0
     # Requests with a lower sequence number than this were sent while the engine was awake.
     sent_while_awake: int = 0
     # Setting this event triggers the engine's next probe early.
@@ -79,7 +83,7 @@ class Engine:
     passed_s: float = math.inf  # The engine last passed a probe at this time.
     sent_s: float = -math.inf  # The engine was last sent a request at this time.
     generating_s: float = -math.inf  # The engine's metrics last showed new tokens at this time.
-    # The time of the last failed KV handover is kept per (request path, decode namespaces).
+    # This map records when a decode engine last failed to get KV from this prefill engine.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # The last warning about this prefill engine was logged at this time.
     warned_s: float = -math.inf
@@ -145,10 +149,11 @@ class Fleet:
                 task.cancel()
 
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
-        """Returns the engines that list `model`.
+        """Returns the engines whose /v1/models lists `model`.
 
-        If none does, returns the engines whose model list is unknown, or else all engines. An
-        engine may load an adapter on demand, and otherwise gives the most accurate error.
+        If there are none, returns the engines whose model list is unknown, or else all engines.
+        Forwarding the request is still useful: the engine may load a LoRA adapter on demand, or
+        will at least give the client an accurate error.
         """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
@@ -174,14 +179,17 @@ class Fleet:
         return engine.health.state(self._clock())
 
     def computes(self, engine: Engine) -> bool:
-        """Returns whether the engine is up, or is stalled but due for a trial request."""
+        """Returns whether the engine can take requests. A stalled engine qualifies when it is time
+        to test its recovery with one request.
+        """
         return self.state(engine).rank.up
 
     def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
         """Returns the engines that a request has not tried yet and may still be sent to.
 
-        Sleeping engines are included only if no engine is up, as when a trainer has paused them
-        all. Otherwise the client should get the other engines' error instead of waiting.
+        Sleeping engines are included only if no engine is up, as when an RL trainer has paused them
+        all. A request that has failed on every awake engine should return that error, instead of
+        waiting at a sleeping engine.
         """
         listed = [each for each in engines if each.listed]
         if any(map(self.computes, listed)):
@@ -198,10 +206,12 @@ class Fleet:
     ) -> list[Engine]:
         """Returns the engines in the best health state, least busy first.
 
-        Ties go to the least recently used engine. Engines with the role `avoid` are returned only
-        if no other engine is up. With `retried`, engines with the fewest recent errors win. Pass
-        `trial=False` if the request's first token is not observed, because such a request cannot
-        show that a stalled engine has recovered.
+        Ties go to the least recently used engine. The `avoid` argument names a role, such as
+        "decode", to use only if no other engine is up. A retried request prefers the engines with
+        the fewest recent errors.
+
+        Pass `trial=False` if the conductor cannot see the request's first token, because such a
+        request cannot show that a stalled engine has recovered.
         """
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
@@ -277,12 +287,13 @@ class Fleet:
         number = next(i for i in itertools.count() if i not in taken)
         self._conductor.make_room(number)
         engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
-        self.forget_cache(engine)  # The number may have belonged to a removed engine.
+        # Engine numbers are reused, so drop any prefixes that are still recorded under this one.
+        self.forget_cache(engine)
         return engine
 
     async def _watch(self, engine: Engine) -> None:
         """Probes and scrapes an engine every WATCH_S, and sooner when it becomes suspect."""
-        # A probe is late only relative to its usual time, as SGLang's always takes a second.
+        # Lateness is relative to the usual health check time, as SGLang always takes a second.
         usual_s = 0.0
         while True:
             engine.suspected.clear()
@@ -294,10 +305,11 @@ class Fleet:
                 usual_s = min(self._clock() - began_s, TOKENIZE_S)
                 await self.scrape(engine)
             except EngineFailed as error:
-                # An engine that has worked is not blamed when the conductor runs out of resources.
-                # A new engine is marked down, as missing IPv6 support looks like a port shortage.
+                # If the conductor itself is out of sockets or memory, the engine is not to blame.
+                # An engine never yet reached is marked down, as the cause may be a lack of IPv6.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
-                    engine.sleep_pages = SLEEP_PAGES  # The engine may restart with other routes.
+                    # After a restart, the engine may support different sleep status URLs.
+                    engine.sleep_pages = SLEEP_PAGES
                     self.observe(engine, Event.FAILED, str(error))
             except Exception as error:  # An uncaught error would end this monitoring task silently.
                 self.observe(engine, Event.FAILED, f"its health cannot be asked for: {error!r}")
@@ -316,7 +328,8 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        if engine.says_asleep:  # SLEEPS is repeated because it is ignored while an engine is down.
+        # Sleep reports are ignored while an engine is down, so apply the report again now.
+        if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):
             self.observe(engine, Event.NO_TOKENS)
@@ -371,9 +384,11 @@ class Fleet:
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Marks an engine as asleep, and fails over requests sent since it was last seen awake.
+        """Marks an engine as asleep, and fails over the requests that it may have received while
+        already asleep.
 
-        A request stays if no healthy engine serves its model, since it would only be sent back.
+        A request keeps waiting at this engine if no healthy engine serves its model, because a
+        failover would only pick this engine again.
         """
 
         def served_elsewhere(model: str) -> bool:

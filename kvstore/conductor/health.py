@@ -17,7 +17,7 @@ from typing import Final
 BUSY_S: Final = 1.0  # An engine that has reported overload is avoided for this long.
 DOWN_S: Final = 10.0  # An engine stays down for at least this long after its last failure.
 TRIAL_S: Final = 60.0  # A stalled engine gets one trial request in each such interval.
-# An engine is down after failing this many requests in a row that other engines then answered.
+# An engine is marked down if this many requests in a row fail on it but succeed on another engine.
 STRIKES_MAX: Final = 3
 # An engine is stalled after this many clients in a row give up on an overdue first token.
 ABANDONED_MAX: Final = 3
@@ -36,7 +36,9 @@ class State(IntEnum):
 
     @property
     def rank(self) -> State:
-        """Returns the state to sort engines by, in which an engine on trial counts as healthy."""
+        """Returns the state to use when ranking engines for a request. A stalled engine that is due
+        for a recovery test ranks as healthy, so that it gets a request.
+        """
         return State.HEALTHY if self is State.ON_TRIAL else self
 
     @property
@@ -55,7 +57,8 @@ class Event(Enum):
     SLEEPS = auto()
     AWAKE = auto()
     NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients gave up waiting.
-    SENT = auto()  # The engine was sent a request whose first token will be observed.
+    # The engine was sent a request, such as a streamed one, whose TTFT the conductor can measure.
+    SENT = auto()
     FIRST_TOKEN = auto()
 
 
@@ -78,7 +81,7 @@ class Health:
 
     def __init__(self) -> None:
         self._state, self._since_s = State.HEALTHY, -math.inf
-        # Every error since the engine's last success counts here, whatever caused it.
+        # This counts the engine's consecutive failed requests, even if the requests were at fault.
         self.errors = 0
         self._strikes = 0  # A strike is an error on a request that another engine then answered.
         self._abandoned = 0  # This many clients gave up waiting since the last first token.
@@ -105,14 +108,14 @@ class Health:
         self.errors = self._strikes = 0
 
     def count_error(self) -> None:
-        """Records that a request has failed on the engine, whichever of the two is at fault."""
+        """Counts a failed request, regardless of whether the engine or the request was at fault."""
         self.errors += 1
 
     def count_strike(self) -> bool:
-        """Records that another engine has answered a request that this engine failed.
+        """Records that a request failed on this engine and then succeeded on another.
 
-        Returns True if the caller should report Event.FAILED. The failure is not counted if this
-        engine has answered another request since.
+        The failure is ignored if this engine has completed some other request in the meantime.
+        Returns True if the caller should now mark this engine as down.
         """
         self._strikes = min(self._strikes + 1, self.errors)
         return self._strikes >= STRIKES_MAX

@@ -33,20 +33,21 @@ from kvstore.tokens import Token
 ANSWER_S: Final = 0.25
 LOOK_S: Final = 5.0  # The lists of nodes and namespaces are refreshed at this interval.
 LOOK_MOST_S: Final = 1.0
-COMPARE_S: Final = 5.0  # The masters' counts of live nodes are compared at this interval.
+# At this interval, the conductor checks whether a different master sees more live nodes.
+COMPARE_S: Final = 5.0
 RETRY_S: Final = 0.5  # While no master answers, the conductor retries at this interval.
 REPLICATE_S: Final = 10.0  # `REPLICATE_S` is the timeout of a Replicate call to the master.
-# Beyond this many concurrent replications, an engine loads its prefix from the remote node.
+# At most this many prefixes are copied between nodes at once; engines read any others remotely.
 REPLICATING_MAX: Final = 16
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Holds the length of a prompt's stored prefix, in tokens.
+    """Holds how many of a prompt's leading tokens are cached in the store.
 
-    `beside` has the length on each engine's own node, if that node is known. `anywhere` has the
-    longest length on any node.
+    The `beside` field maps each engine to the count on its local store node, if that node is known.
+    The `anywhere` field is the highest count on any node.
     """
 
     beside: dict[Identity, int] = field(default_factory=dict)
@@ -89,7 +90,8 @@ class Holders:
             set()
         )  # Each unknown node is remembered, so it is logged only once.
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        self.replicated = 0  # The master has ordered copies of this many prefixes.
+        # This many prefix replications were started at the conductor's request.
+        self.replicated = 0
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
         """Returns the keyword arguments of a gRPC call: its timeout and any auth token."""
@@ -135,7 +137,9 @@ class Holders:
                 await self.look()
 
     def _leave(self, index: int | None = None) -> None:
-        """Fails over to another master. Prefix lookups are skipped until `look` succeeds."""
+        """Fails over to another master. Prefix lookups are skipped until the new master's node list
+        has been fetched.
+        """
         self._masters.fail_over(index)
         self._nodes, self._answers = [], False
 
@@ -207,10 +211,11 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """Returns the identity of a writer for each known namespace that `engine` loads from.
+        """Returns one `Identity` for each namespace that `engine` can load blocks from.
 
-        If none of `engines` writes to a namespace, its primary KV group is assumed to equal that of
-        `engine`.
+        Block keys depend on the KV layout of the engine that saved the blocks, so that engine's
+        `Identity` is used. If it is not in `engines`, its main KV cache group is assumed to match
+        that of `engine`. Namespaces that the master does not know are skipped.
         """
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
@@ -254,9 +259,9 @@ class Holders:
         return engine.groups or (plain,)
 
     def _keys(self, engine: Identity, tokens: Any, primary: bool = False) -> list[Any]:
-        """Returns the block keys of each KV group, as arrays of shape (ranks, blocks, 32).
+        """Returns the block keys of each KV cache group, as arrays of shape (ranks, blocks, 32).
 
-        With `primary`, returns only the keys of rank 0 of the first group.
+        If `primary` is True, only the first group and rank 0 are included.
         """
         spec, found = self._specs[engine.namespace], []
         chain = make_keys(spec, tokens).array
@@ -268,9 +273,10 @@ class Holders:
         return found
 
     async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
-        """Returns a map from node number to the length, in tokens, of the prefix on that node.
+        """Returns how many of the prompt's leading tokens each node holds, keyed by node number.
 
-        Each block of the prefix may be in the namespace of any of the `sources`.
+        Each entry of `sources` names a namespace to search. A block counts if it is found in any of
+        these namespaces.
         """
         # A concurrent refresh may have removed a namespace.
         sources = [each for each in sources if each.namespace in self._specs]
@@ -342,7 +348,9 @@ def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
 
 
 def _readable(namespace: pb.Namespace) -> BlockSpec | None:
-    """Returns a namespace's BlockSpec, or None if its keys cannot be derived, as with a salt."""
+    """Returns a namespace's BlockSpec, or None if the conductor cannot compute the namespace's
+    block keys, for example because they use a secret salt.
+    """
     try:
         spec = BlockSpec.described(namespace.spec)
     except (InvalidArgument, TypeError):

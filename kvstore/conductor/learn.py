@@ -18,15 +18,17 @@ from kvstore.conductor.conductor import DECODE_S
 from kvstore.conductor.cost import CostModel
 from kvstore.conductor.fit import factors_of
 
-WINDOW: Final = 200  # Each formula is fitted to at most this many recent samples.
-FITTED_FROM: Final = 5  # With fewer samples than this, the initial model is only rescaled.
+WINDOW: Final = 200  # Each latency formula is fitted to at most this many recent measurements.
+# With fewer measurements than this, the initial latency formula is scaled instead of refitted.
+FITTED_FROM: Final = 5
 ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least squares.
 NOISE: Final = 0.05  # Samples with a relative error below this value get equal weight.
-ALIKE: Final = 0.005  # This `rcond` cutoff makes nearly collinear terms share their weight.
-# Some weights have a floor (a share of the median time), so routing never ignores hits or load.
+# This `rcond` value for numpy's lstsq keeps the fit stable when terms are nearly collinear.
+ALIKE: Final = 0.005
+# Without this floor, a fitted cost could reach zero and make routing ignore cache hits or load.
 FLOOR: Final = 0.01
 # The default cost model describes no real hardware, so it is never used to reject requests.
-# The default model's proportions steer the first requests to engines with hits and little load.
+# Until latencies are measured, these made-up costs favour engines with cache hits and little load.
 UNKNOWN: Final = CostModel(
     name="unknown",
     source="nothing yet",
@@ -75,7 +77,9 @@ class Formula:
             self._fresh += 1
 
     def factors(self) -> list[float]:
-        """Returns the weights. Refits only when 5% of samples are new, as a fit takes 1 ms."""
+        """Returns the fitted weights. A fit takes about 1 ms, so the previous result is reused
+        until 5% of the samples are new.
+        """
         if self._fresh > len(self._samples) // 20:
             self._factors, self._fresh = self._fit(), 0
         return self._factors

@@ -24,7 +24,7 @@ OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 
 
 class Masters:
-    """Provides `stub`, the gRPC stub of the current master at `address`.
+    """Keeps a gRPC connection to one of the cluster's masters, and can fail over to another.
 
     `ca` is the masters' CA certificate, or None for plaintext. `call_s` must be at least the
     longest timeout of any call. The constructor raises InvalidArgument if `ca` is unusable.
@@ -76,8 +76,9 @@ class Masters:
     def fail_over(self, index: int | None = None) -> None:
         """Switches to the master at `index`, or by default to the next one.
 
-        The old channel stays open until its calls have timed out, because closing it now would
-        cancel the client requests that await them.
+        The old gRPC channel stays open until its pending calls have finished or timed out. Closing
+        it now would cancel those calls, and with them the HTTP requests that are waiting for the
+        results.
         """
 
         async def retire(channel: grpc.aio.Channel) -> None:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 # Models typically use this many tokens for one media item, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-# Once a prompt has this many media tokens, each further item counts as only DIGEST_TOKENS.
+# To bound a prompt's estimated size, media beyond this many tokens count as DIGEST_TOKENS each.
 MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
 TOKEN_BYTES: Final = 4  # One token is assumed to cover this many bytes of text.
@@ -46,7 +46,8 @@ _KINDS: Final = {
 }
 # These fields of messages and tool results can contain nested content parts.
 _NESTING: Final = ("content", "output")
-_UNSTABLE: Final = "cache_control"  # This field is ignored, as clients move it between turns.
+# Prefix matching ignores this field, as clients move it to a later message on each chat turn.
+_UNSTABLE: Final = "cache_control"
 
 
 @dataclass(frozen=True, slots=True)

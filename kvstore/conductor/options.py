@@ -15,10 +15,12 @@ from kvstore.errors import InvalidArgument
 
 ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
 DNS: Final = "dns+"  # With this URL prefix, every address of the host name is a separate engine.
-LOCAL_TOKENS: Final = 256  # Prefilling this many tokens takes about as long as a few decode steps.
+# Shorter prefills than this run on the decode engine, as they take only a few decode steps' time.
+LOCAL_TOKENS: Final = 256
 # Request bodies are limited, because each is held in memory and parsing it blocks the event loop.
 BODY_MAX: Final = "64MiB"
-REMEMBERED_BLOCKS: Final = 1 << 20  # Each remembered block takes about 150 bytes.
+# The conductor's prefix index holds up to this many blocks, at about 150 bytes each.
+REMEMBERED_BLOCKS: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

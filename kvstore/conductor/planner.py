@@ -17,7 +17,7 @@ from kvstore.conductor.fleet import Engine, Fleet
 from kvstore.conductor.learn import Learner
 from kvstore.conductor.options import ServeOptions
 
-# After a failed KV handover, that pair of prefill and decode engines is avoided for this long.
+# If a decode engine cannot load a prefill engine's KV, the two are not paired again for this long.
 HANDOVER_COOLDOWN_S: Final = 10.0
 
 
@@ -44,7 +44,7 @@ class Planner:
         # The prefill has already saved the KV, so every decode engine can load the whole prompt.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Idle engines skip admission control, or a pessimistic cost model would never be corrected.
+        # Admission is lenient on idle engines, so new timings can correct a pessimistic cost model.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -86,22 +86,24 @@ class Planner:
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
-        # Avoid pairs of engines whose KV handover just failed, as they compute each prompt twice.
+        # Avoid prefill/decode pairs whose KV transfer just failed, as both engines would prefill.
         alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
     def why_never(self, prompt: ParsedPrompt, cached: int = 0) -> str:
-        """Returns why a prompt would miss an objective even on an idle engine, or else "".
+        """Returns why a prompt would miss a latency SLO even on an idle engine, or else "".
 
-        Media tokens are left out, because their estimate is too rough for a permanent rejection.
+        Tokens of images and other media are not counted, because their number is only a rough
+        estimate and should not cause a permanent rejection.
         """
         tokens = len(prompt.tokens) - prompt.media_tokens
         return self.why_never_for(prompt.base_model, tokens, min(cached, tokens))
 
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
-        """Returns why a prompt of this length can never meet the objectives, or else "".
+        """Returns why a prompt of this length can never meet the latency SLOs, or else "".
 
-        The operator must have given a cost model, and the learned model must also predict a miss.
+        A reason is returned only if the operator has configured a cost model, and both that model
+        and the one learned from traffic predict an SLO violation.
         """
         given = self._options.cost
         if given is None or self._options.admission == "none":

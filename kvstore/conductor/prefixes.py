@@ -29,7 +29,8 @@ class Prefixes:
     def add(self, instance: int, keys: Sequence[Hashable]) -> None:
         """Records that this instance caches these blocks."""
         bit = 1 << instance
-        for key in reversed(keys):  # Adding in reverse makes LRU drop a suffix before its prefix.
+        # Keys are added in reverse, so that LRU evicts a prompt's last blocks before its first.
+        for key in reversed(keys):
             self._holders[key] = self._holders.get(key, 0) | bit
             self._holders.move_to_end(key)
         while self._keys_max and len(self._holders) > self._keys_max:

@@ -25,7 +25,8 @@ from kvstore.errors import CannotListen
 
 TICK_S: Final = 0.1
 DRAIN_LOG_S: Final = 10.0  # While draining, the open responses are logged at this interval.
-CUT_S: Final = 0.5  # Responses that outlast the drain are aborted after this long.
+# Responses still running after the shutdown grace period get this much longer, then are aborted.
+CUT_S: Final = 0.5
 
 
 def run_conductor(

@@ -38,7 +38,8 @@ from kvstore.types import KEY_BYTES
 PROMPT_BYTES_MAX: Final = 4 << 20
 # Tokenising stops after this many engines time out, because the prompt itself may be the cause.
 TOKENIZERS_MAX: Final = 2
-MEMORY_SHARES: Final = 8  # One prompt may fill at most 1/MEMORY_SHARES of the prefix index.
+# One huge prompt must not flush the prefix index, so it may fill only 1/MEMORY_SHARES of it.
+MEMORY_SHARES: Final = 8
 
 
 class PromptReader:

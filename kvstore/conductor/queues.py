@@ -16,8 +16,9 @@ from kvstore.conductor.cost import CostModel
 from kvstore.conductor.learn import Learner, prefill_terms
 
 LATE_S: Final = 30.0  # A first token is never considered overdue before this many seconds.
-LATE_TIMES: Final = 10.0  # An overdue first token must also exceed its prediction by this factor.
-# First tokens belong to one prefill batch if their gap is below this share of the batch's time.
+# A first token is overdue only once the wait exceeds the predicted TTFT by this factor.
+LATE_TIMES: Final = 10.0
+# Requests count as one batch if their first tokens are at most BURST * the prefill time apart.
 BURST: Final = 0.05
 STEPS: Final = 16  # Each TBT sample is averaged over at least this many streamed tokens.
 
@@ -32,15 +33,16 @@ class Flight:
     copied: int = 0
     sent_s: float
     due_s: float  # The first token is predicted to arrive at this time.
-    timed: bool  # A request is timed if its first token is observable, as with streaming.
+    # This is True if the conductor can measure the request's TTFT, as with a streamed response.
+    timed: bool
     handed: bool = False  # `handed` is True if another engine has run the request's prefill.
-    # Requests with media give no prefill samples, as their length and fetch time are unknown.
+    # Prefills with media do not train the cost model: token count and download time are unknown.
     has_media: bool = False
     first_s: float | None = None
     # The output token count is known only for a non-streamed response that reports its usage.
     generated: int | None = None
     alone: bool = True  # `alone` stays True while no other request overlaps this one at the engine.
-    steps: int = 0  # This many tokens have been streamed since `stepped_s`.
+    steps: int = 0  # This many tokens have been streamed since the current TBT measurement began.
     stepped_s: float = 0.0
 
 
@@ -56,10 +58,10 @@ class Queue:
 
     def __init__(self) -> None:
         self.flights: dict[Flight, None] = {}
-        # Other clients' requests reach the engine without going through this conductor.
+        # These fields count the requests that were sent to the engine bypassing this conductor.
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # The most recent prefill finished at this time.
-        # The engine may have done unobserved work until this time, which invalidates samples.
+        # Timings begun before this time are discarded, as they may include other work.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -72,9 +74,10 @@ class Queue:
             self._unseen_s = max(self._unseen_s, flight.due_s)
 
     def report(self, running: int, waiting: int, ours: int) -> None:
-        """Derives other clients' load from the engine's request counts.
+        """Works out how many of the engine's requests have bypassed this conductor.
 
-        `ours` is how many of the running and waiting requests this conductor has sent.
+        The engine reports its total running and waiting requests. The `ours` argument is how many
+        of those came from this conductor.
         """
         others = max(0, running + waiting - ours)
         self.others_waiting = min(waiting, others)
@@ -137,8 +140,9 @@ class Queue:
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
         """Predicts how long a new prompt would wait before the engine starts on it.
 
-        The wait includes the remaining time of the queued prefills. If they are already late, their
-        delay is used instead. `usual_s` is the assumed prefill time of another client's prompt.
+        The wait includes the predicted remaining time of the queued prefills. If those have overrun
+        the prediction by t seconds, they are assumed to need t seconds more. Each waiting prompt
+        that bypassed this conductor adds `usual_s`.
         """
         requests = len(self.flights) + self.others_running
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)

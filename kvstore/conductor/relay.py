@@ -23,7 +23,7 @@ from kvstore.daemon.log import Log
 
 # The current request's sequence number labels its lines in the `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# Only these failures change an engine's health at once, because the others may not be its fault.
+# These failures change an engine's health at once; other kinds may not be the engine's fault.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -76,14 +76,17 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            elif body:  # A request without a body does not show that the engine can generate.
+            # A successful request without a body, such as a GET, does not prove inference works.
+            elif body:
                 engine.health.count_answer()
                 self._blame(failures)
             await self._stream(request, answer, engine, upstream, first, on_piece)
             return answer
 
     def _blame(self, failures: FailedAttempts) -> None:
-        """Counts a request's earlier failures against their engines, now that it has succeeded."""
+        """Penalises the engines on which a request failed before it succeeded elsewhere. The
+        success shows that the request itself was valid.
+        """
         for engine in failures.reached:
             if engine.health.count_strike():
                 self._fleet.observe(engine, Event.FAILED, str(failures.errors[engine]))
@@ -160,7 +163,9 @@ def _last_word(failures: FailedAttempts) -> web.Response:
 
 
 def shared_headers(page: Page) -> Headers:
-    """Returns one engine's headers, such as CORS, to use in a merged response."""
+    """Returns the headers (such as CORS) to copy from one engine's response when the responses of
+    several engines are merged.
+    """
     return [each for each in page.headers if each[0].lower() not in ("content-type", "etag")]
 
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# A prefix is copied if another instance's match is longer than the local one by over this factor.
-# Balancing thresholds from 1 to 8 change the results by only a few percent.
+# An instance copies a remote cached prefix that is more than this many times as long as its own.
+# The exact threshold matters little: values from 1 to 8 perform within a few percent.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 
@@ -33,11 +33,14 @@ class Route:
     """Describes how one instance would prefill a prompt, and the predicted TTFT."""
 
     instance: int
-    cached_blocks: int  # The cached blocks include those that are copied from `source`.
-    source: int | None  # This instance sends the missing blocks; None means that nothing is copied.
+    # This count includes the blocks that must first be copied from another instance.
+    cached_blocks: int
+    # Missing prefix blocks are copied from this instance; None means that nothing is copied.
+    source: int | None
     ttft_s: float
-    prefill_s: float  # The prefill takes this much of `ttft_s`.
-    copied_blocks: int = 0  # This many of `cached_blocks` must first be copied from `source`.
+    prefill_s: float  # This is the part of the predicted TTFT that is spent on the prefill itself.
+    # This many of the cached blocks must first be copied from another instance.
+    copied_blocks: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,10 @@ def route(
     balancing_threshold: float = BALANCING_THRESHOLD,
     rng: random.Random,
 ) -> Route:
-    """Returns the route that the policy `router` picks. `expect` explains `balancing_threshold`."""
+    """Picks the instance that will prefill a prompt, using the routing policy named by `router`.
+
+    See the `expect` function for the meaning of `balancing_threshold`.
+    """
     if router == "random":
         chosen = rng.randrange(len(candidates))
         return _local(prompt, candidates, cost, chosen)
@@ -79,10 +85,11 @@ def expect(
     cost: CostModel,
     balancing_threshold: float = BALANCING_THRESHOLD,
 ) -> list[Route]:
-    """Returns the predicted route for each candidate.
+    """Predicts the cache hits and TTFT of the prompt on each candidate instance.
 
-    Under kvcache_centric, a candidate copies the longest cached prefix if that is more than
-    `balancing_threshold` times as long as its own. These copies spread hot blocks.
+    Under the kvcache_centric policy, a candidate first copies another instance's cached prefix if
+    that prefix is more than `balancing_threshold` times as long as its own. Popular prefixes thus
+    spread to more instances.
     """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)

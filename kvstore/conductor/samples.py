@@ -95,7 +95,10 @@ def _names(lines: list[str], index: int, separator: str) -> list[str]:
 
 
 def _find_header(file: Path, lines: list[str], columns: Sequence[str]) -> tuple[str, int]:
-    """Returns the separator and the header's line index. A `#` header is the last resort."""
+    """Returns the CSV separator and the index of the header line.
+
+    A header that is commented out with `#` is used only if the file has no other.
+    """
     nearest, missing, commented = 0, list(columns), None
     for index, line in enumerate(lines):
         for separator in _SEPARATORS if re.search("[a-zA-Z]{4}", line) else "":
@@ -160,9 +163,9 @@ def _check_length(place: _Cell, row: list[str], names: list[str], separator: str
 
 
 def _check_split_seconds(seconds: list[_Cell], lines: list[str]) -> None:
-    """Rejects a file whose seconds seem to be split by an unquoted decimal comma.
+    """Rejects a comma-separated file whose times seem to be written with a decimal comma.
 
-    If an optional column follows the seconds, `1,25` would otherwise be read as 1 second.
+    A time such as `1,25` would otherwise be read as 1 second, with 25 in the next column.
     """
     after = [_first_row([lines[cell.line - 1]], ",")[cell.column :][:1] for cell in seconds]
     pairs = [(cell.text, *more) for cell, more in zip(seconds, after, strict=True) if more]
@@ -184,7 +187,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
         for cell in row:
             if len(readings := _readings(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
-        # No sample takes 1000 seconds, so a mark in the seconds column must be the decimal mark.
+        # No timing reaches 1000 s, so a "." or "," in the seconds column is the decimal mark.
         if _EITHER_WAY.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:

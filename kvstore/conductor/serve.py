@@ -47,11 +47,11 @@ from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 
 STALLED_S: Final = 60.0  # A client that accepts no data for this long is disconnected.
-# The connect timeout must exceed the time for which a burst of long prompts blocks the event loop.
+# The connect timeout is generous, because a burst of long prompts can stall the event loop.
 CONNECT_S: Final = 5.0
-# Idle connections are closed before uvicorn's 5 s timeout, which could race with a new request.
+# Idle connections expire before the engine's 5 s keep-alive, so none is reused just as it closes.
 KEPT_S: Final = 2.0
-# The proxy remembers which engine holds each recent response, and asks all engines for older ones.
+# The proxy remembers which engine stores each /v1/responses result, for this many recent results.
 REMEMBERED_RESPONSES: Final = 1 << 16
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -231,7 +231,10 @@ class Proxy:
         return [engine for engine, page in answers if page.status == 200][:1]
 
     async def _models(self, request: web.Request) -> web.StreamResponse:
-        """Merges the engines' model lists, fetched afresh so that they check the client's key."""
+        """Serves /v1/models by merging the lists of all engines.
+
+        The lists are fetched for every request, so that the engines validate the client's API key.
+        """
         pages = await self.fleet.list_models(forwarded(request))
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
@@ -267,7 +270,8 @@ class Proxy:
     async def _able(self, request: web.Request, body: bytes) -> tuple[Sequence[Engine], str | None]:
         """Returns the engines that can serve a request, and the model that the request names.
 
-        For a request about a stored response, returns the engine that holds it, and None.
+        A request to /v1/responses/ID must go to the engine that stores that response. In that case
+        only that engine is returned, and the model is None.
         """
         model = ""
         if request.path.startswith(f"{RESPONSES}/"):

@@ -16,7 +16,7 @@ from typing import Any, Final
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
 # /v1/messages divides the prompt's tokens among these two fields and `input_tokens`.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
-# If this transfer parameter is set, vLLM reports it instead of its own count of cached tokens.
+# This field of `kv_transfer_params` overrides the cached token count that vLLM reports in `usage`.
 REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
 Usage = dict[str, Any]
 
@@ -31,9 +31,10 @@ def usage_of(answer: Any) -> Usage | None:
 
 
 def counts_first_choice(body: dict[str, Any]) -> bool:
-    """Returns whether vLLM reports this request's usage for its first choice.
+    """Returns whether vLLM takes this request's `usage` from the first of its `n` completions.
 
-    Only the first choice shows what was cached before the request arrived.
+    Later completions hit the KV that the first has just computed, so only the first shows what was
+    cached before the request arrived.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 
@@ -56,7 +57,7 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     found = {}
     for name in _DETAILS:
         own, true = decode.get(name), prefill.get(name)
-        # Null counts are skipped, because a streamed response omits null fields.
+        # Null token counts are not copied, because a streamed `usage` omits null fields.
         if isinstance(own, dict) and isinstance(true, dict):
             found[name] = own | {key: count for key, count in true.items() if count is not None}
     return found

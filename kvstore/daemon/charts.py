@@ -40,7 +40,7 @@ RATIO: Final = Axis((0, 0.25, 0.5, 0.75, 1), lambda ratio: f"{ratio:.0%}")
 
 
 def from_zero(most: float, label: Callable[[float], str], base: int = 10) -> Axis:
-    """Returns an axis from 0 to a round number that covers `most`. REQUIRES: `most` > 0."""
+    """Returns an axis from 0 to the given maximum, rounded up. The maximum must be positive."""
     unit = base ** math.floor(math.log(most, base))
     top = next(step * unit for step in (1, 2, 4, 10) if step * unit >= most * 0.999)
     return Axis((0, top / 2, top), label)
@@ -64,9 +64,9 @@ def chart(
 ) -> str:
     """Returns an SVG chart of the series.
 
-    `marks` adds labelled vertical lines. A line is interrupted where x jumps by more than `gap`.
-    `names` are the legend entries. `references` has a comparison series for each series, which is
-    drawn pale or dashed in the same color.
+    `marks` adds labelled vertical lines, and `names` are the legend entries. A curve is interrupted
+    where x jumps by more than `gap`. `references[i]` is a baseline for series i, and is drawn pale
+    or dashed in the same color.
     """
     (width, height), top = size, TOP + (LEGEND if names else 0)
     span, floor = width - LEFT - RIGHT, height - BOTTOM

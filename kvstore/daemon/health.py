@@ -140,9 +140,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True)
 class MasterStatus:
-    """The status of one master of a cluster. `version` is empty if unknown. `behind` means that
-    another master receives reports from more nodes, and `state_up` that etcd or the state file
-    works.
+    """The status of one master of a cluster.
+
+    `version` is empty if unknown. The `behind` flag is set if more nodes report to another master
+    than to this one. The `state_up` flag is set if this master can access etcd or its state file.
     """
 
     address: str
@@ -159,7 +160,7 @@ def problem(cause: str, subject: str = "", detail: str = "") -> Problem:
 
 
 def ranked(problems: Iterable[Problem]) -> list[Problem]:
-    """Sorts problems with the most severe first, keeping the first of each cause and subject."""
+    """Removes duplicate health problems, and sorts the rest with the most severe first."""
     once = {(each.cause, each.subject): each for each in reversed(list(problems))}
     ranks = {cause: rank for rank, cause in enumerate(CAUSES)}
     return [once[key] for key in sorted(once, key=lambda key: (ranks.get(key[0], -1), key))]
@@ -193,9 +194,10 @@ def diagnose(
 
 def _of_node(node: Mapping[str, Any]) -> Iterator[Problem]:
     address = node["address"]
-    if node.get("restarting"):  # An announced warm restart is not a problem until it times out.
+    # A node that has announced a restart may be offline without counting as a health problem.
+    if node.get("restarting"):
         return
-    # A silent node's last report is stale, so no other problem is derived from it.
+    # An unresponsive node's last report is stale, so the remaining checks are skipped.
     if node.get("suspect") or node.get("absent"):
         yield problem("node_silent", address)
         return

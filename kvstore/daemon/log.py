@@ -45,7 +45,7 @@ class Log:
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event, "time": now}
-            # `head` is merged twice, so that its keys come first and no field overwrites them.
+            # The standard keys are merged twice, so that they come first and cannot be overwritten.
             line = json.dumps({**head, **fields, **head}, default=str)
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())

@@ -30,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# The keys of a node's metrics are the field names in `Usage` and in `Server.counts()`.
+# Node metrics are named after the fields of `Usage` and `Server.counts()` that supply the values.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -134,8 +134,10 @@ ENGINE_COUNTERS: Final = {
 def node_figures(
     values: Mapping[str, int], state: Mapping[str, Any] | None = None
 ) -> Iterator[Metric]:
-    """Yields a node's metrics. `state` comes from `Server.pool_state()`, and is skipped if it has
-    no eviction age, as on a node without a master.
+    """Yields a node's metrics.
+
+    `state` is the result of `Server.pool_state()`. Its gauges are left out if `eviction_age_s` is
+    None, as on a node without a master.
     """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
@@ -407,11 +409,13 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """The part of the metrics port that reveals tenant names and so needs authorization. `read`
-    returns the per-tenant metrics, and `page` renders the status page with or without names.
+    """Callbacks for the HTTP content that reveals tenant names and therefore needs authorization.
+
+    The `read` callback returns the per-tenant metrics. The `page` callback renders the status page,
+    with or without tenant names.
     """
 
-    allows: Callable[[str], bool]  # `allows` checks a request's Authorization header.
+    allows: Callable[[str], bool]  # This callback checks a request's Authorization header.
     read: Callable[[], Iterable[Metric]]
     page: Callable[[bool], str]
 

@@ -29,8 +29,10 @@ _FIRST_PASSED: Final = 3  # systemd numbers the file descriptors that it passes 
 
 
 def is_host_short_of_memory() -> bool:
-    """Returns whether the host is nearly out of memory. In that case kubelet may be evicting the
-    node, and keeping the pool would make it evict an engine next.
+    """Returns whether the host is nearly out of memory.
+
+    If so, kubelet may be stopping this process to free memory. Keeping the DRAM pool for a warm
+    restart would free none, and kubelet would evict an inference engine next.
     """
     said = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/meminfo").read_text()))
     return int(said["MemAvailable"]) < min(512 << 10, int(said["MemTotal"]) // 50)
@@ -65,7 +67,10 @@ def is_same_user(connection: socket.socket) -> bool:
 
 
 def receive(connection: socket.socket) -> tuple[bytes, list[int]]:
-    """Receives a message and a pool's two file descriptors. The list is empty unless both came."""
+    """Receives a message together with the DRAM pool's two file descriptors.
+
+    If either descriptor is missing, the message is returned with an empty list.
+    """
     message, pool, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, len(_NAMES))
     if len(pool) == len(_NAMES):
         return message, pool
@@ -122,7 +127,7 @@ class _Systemd:
 
     def claim(self) -> list[int]:
         found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
-        # The pool is removed from systemd's fd store, which would otherwise keep it after a crash.
+        # systemd must close its descriptors, or the pool would stay allocated if this node crashed.
         for name in found:
             notify(self._address, f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._wait_until_read()

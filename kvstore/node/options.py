@@ -26,7 +26,7 @@ PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this length.
 PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
-# A restart must finish within the master's default timeout for removing a silent node.
+# A warm restart must end before the master gives up on the node, by default after this long.
 KEEP_POOL_S_MAX: Final = 600.0
 LOG_FORMATS: Final = ("text", "json")
 
@@ -86,8 +86,10 @@ class NodeOptions:
 
     @property
     def pool(self) -> StoreOptions:
-        """Returns the `memory` options, adjusted for `numa_node` and `ucx`. With UCX the pool
-        cannot grow on demand, because all of it is registered at startup.
+        """Returns the DRAM pool's options, adjusted for the NUMA and UCX settings.
+
+        With UCX the pool cannot grow on demand, because all of its memory is registered for RDMA at
+        startup.
         """
         near_cpus = self.numa_node is not None and self.memory.numa == "auto"
         numa = "local" if near_cpus else self.memory.numa

@@ -50,9 +50,10 @@ if TYPE_CHECKING:
 SOCKET_PATH_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this many bytes.
 LOCK_TIMEOUT_S: Final = 5.0
 SOCKET_TIMEOUT_S: Final = 1.0
-DRAIN_SHARE: Final = 0.9  # Draining gets this share of stop_s, and running requests get the rest.
+# Moving blocks to other nodes may use this fraction of the shutdown timeout.
+DRAIN_SHARE: Final = 0.9
 EXIT_STOPPED: Final = 0
-# A repeated signal within this time is ignored, as timeout(1) signals both process and group.
+# A second signal within this time is ignored, because timeout(1) delivers its signal twice.
 ECHO_S = 0.5
 EXIT_CUT_SHORT: Final = 1
 STDIN: Final = 0
@@ -118,7 +119,7 @@ def run_node(
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # Blocks loaded from an outdated SSD copy must not survive by warm restart or by draining.
+        # If a disk turns out to be a stale clone, no blocks are kept or moved to other nodes.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -217,8 +218,10 @@ def _raise_if_failed(node: _core.Node, outdated: list[str]) -> None:
 
 
 def _set_oom_score(adjustment: int, log: Log) -> None:
-    """Sets oom_score_adj. Without it the OOM killer would pick an engine before the node, because
-    the shared pool counts towards every process that maps it.
+    """Sets oom_score_adj, so that the OOM killer picks this store node before an inference engine.
+
+    By default an engine looks larger, because the shared DRAM pool counts towards every process
+    that maps it.
     """
     try:
         Path("/proc/self/oom_score_adj").write_text(str(adjustment))

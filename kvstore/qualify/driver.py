@@ -26,7 +26,7 @@ _READ_WRITE: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class DeviceBytes:
-    """A strided view of GPU memory, which a store reads through `__cuda_array_interface__`."""
+    """A strided view of GPU memory, which the client reads through `__cuda_array_interface__`."""
 
     address: int
     shape: tuple[int, ...]

@@ -22,7 +22,7 @@ from kvstore.errors import DeviceFailed, KvstoreError
 from kvstore.qualify import neighbours
 from kvstore.qualify.driver import Bytes, DeviceBytes, Gpu
 
-# Each layout is (layer count, shape, byte strides), for one layer's page of 64 tokens.
+# Each KV layout is (number of layers, page shape, strides in bytes); a page holds 64 tokens.
 LAYOUTS: Final = {
     # The layout of Llama-70B at TP 8 exercises the gather/scatter kernel.
     "attention": (80, (2, 64, 256), (256, 512, 1)),
@@ -65,8 +65,8 @@ class _Pages:
         self.store.remove(self.keys)
 
     def is_stored_as(self, memory: Bytes) -> bool:
-        """Reads the last block into host memory, and returns whether it equals its page in
-        `memory`, a host copy of the GPU's pages.
+        """Reads the last block back from the store, and returns whether it matches the GPU page
+        that it was saved from. `memory` is a host copy of the GPU's pages.
         """
         pages = np.lib.stride_tricks.as_strided(memory, self._shape, self._strides)
         expected = pages[:, self._numbers[-1]].tobytes()
@@ -128,7 +128,7 @@ class Rank:
 
     def self_test(self) -> dict[str, str]:
         """Runs the GPU self-test, and returns each feature's failure reason, or "" if it works."""
-        # Trigger the store's lazy self-test now, so its GPU memory is not counted as pinning cost.
+        # The first copy allocates GPU memory, so copy now to keep that out of later measurements.
         byte = DeviceBytes(self.memory, (1, 1), (1, 1), self.gpu.stream)
         _core.Pages([[byte]], 1, None).move_unchecked(self._scratch.ctypes.data, False)
         return _core.test_device(self.number)

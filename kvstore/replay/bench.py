@@ -35,7 +35,7 @@ from kvstore.spec import BlockSpec
 TRANSPORTS: Final = ("local", "shm", "tcp", "ucx")
 OPERATIONS: Final = ("put", "get")
 TIMEOUT_S: Final = 10.0  # Each store call has this timeout.
-# Smaller chunks halve the loopback speed, because the sender and the receiver share the GIL.
+# The TCP baseline sends large chunks, because GIL contention halves its speed with smaller ones.
 STREAM_PIECE: Final = 4 << 20
 POISON: Final = 0xA5  # Read buffers are preset to this byte, so that unwritten bytes show up.
 REMOVE_KEYS: Final = 4096  # One `remove` call takes at most this many keys.
@@ -89,7 +89,7 @@ class BenchOptions:
 
     @property
     def blocks(self) -> int:
-        """Returns the number of blocks that each round puts and gets."""
+        """Returns the number of blocks that each repetition of the benchmark puts and gets."""
         return self.total_bytes // self.block_bytes
 
     @property
@@ -192,7 +192,8 @@ def measure(
     *,
     progress: Callable[[], None] | None = None,
 ) -> BenchReport:
-    """Runs the benchmark. Calls `progress` per transport and round, including the warm-up.
+    """Runs the benchmark. Calls `progress` whenever one transport finishes a repetition, including
+    the warm-up.
 
     Corrupt data is reported by `BenchReport.ok`, not by an exception. Raises InvalidArgument,
     NotEnoughMemory, NodeUnavailable or NodeRefused, and KvstoreError if a block was not stored or
@@ -217,7 +218,9 @@ def measure(
 
 
 def spec_of(block_bytes: int) -> BlockSpec:
-    """Returns the benchmark's BlockSpec. Runs share it, because a node's namespaces are limited."""
+    """Returns the benchmark's BlockSpec. Every invocation with this block size uses the same
+    namespace, because a node supports only a limited number of namespaces.
+    """
     return BlockSpec(model="kvstore bench", block_bytes=block_bytes)
 
 
@@ -255,7 +258,7 @@ def _open_routes(options: BenchOptions, spec: BlockSpec, stack: ExitStack) -> li
 
 
 def _pool_bytes(block_bytes: int, blocks: int) -> int:
-    """Returns a pool size that fits all blocks and one reserve block, plus eight spare frames."""
+    """Returns a pool size that fits all blocks, with one extra block and 16 MiB of headroom."""
     return (_core.frames_for(blocks + 1, block_bytes) + 8) * _core.FRAME_BYTES
 
 
@@ -312,7 +315,7 @@ class _Bench:
         self.wrong_blocks = 0
 
     def fill(self, number: int) -> None:
-        """Fills the source buffer with payloads that are unique to round `number`."""
+        """Fills the source buffer with test data that differs in each repetition."""
         self.number = number
         make_payload(self.ids, self.options.block_bytes, generation=number, out=self.source)
 
@@ -355,7 +358,7 @@ class _Bench:
         bases: dict[str, float],
         counted: bool,
     ) -> None:
-        # The blocks are put in random order and do not form a prefix, so puts pass chain=False.
+        # chain=False tells the store that these shuffled blocks are not one prompt's prefix.
         options = {"chain": False} if operation == "put" else {}
         order = self.rng.permutation(self.options.blocks)
         threads = self.options.threads
@@ -382,7 +385,9 @@ class _Bench:
     def _run(
         self, work: list[list[tuple[Keys, list[Uint8Array]]]], call: Callable[..., Any]
     ) -> tuple[float, list[float]]:
-        """Runs one thread per list of batches. Returns the total seconds and each call's."""
+        """Runs each list of batches in its own thread. Returns the total elapsed time and the
+        duration of every call, in seconds.
+        """
         stop = threading.Event()
 
         def run(batches: list[tuple[Keys, list[Uint8Array]]]) -> list[float]:

@@ -19,7 +19,7 @@ from kvstore.types import Status
 Uint8Array = npt.NDArray[np.uint8]
 Uint64Array = npt.NDArray[np.uint64]
 
-# The step between payload words is odd, so that the words repeat only after 2^64 steps.
+# Successive words of test data differ by this constant, which is odd so that no word repeats.
 _STEP: Final = 0x9E3779B97F4A7C15
 _PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
 _PIECE_ROWS_WORDS: Final = 32_768  # A 256 KiB scratch buffer stays in the CPU's L2 cache.
@@ -43,14 +43,16 @@ class Difference:
 def make_payload(
     ids: npt.ArrayLike, block_bytes: int, *, generation: int = 0, out: Uint8Array | None = None
 ) -> Uint8Array:
-    """Returns verifiable payloads for n ids below 2^64, as uint8 of shape (n, block_bytes).
+    """Generates test data for n block ids below 2^64, as uint8 of shape (n, block_bytes).
 
-    Every word depends on its block, generation and position, so a swapped, shifted, truncated or
-    zeroed block is detected. Word j is mix(id, generation, block_bytes) + (j + 1) * step modulo
-    2^64, in little endian, and the last word is cut to fit the block.
+    Every 64-bit word depends on the block id, the word's position and the seed `generation`. A
+    reader can therefore detect a swapped, shifted, truncated or zeroed block.
 
     If `out` is given, it must have exactly that shape, and is filled and returned. Raises
     InvalidArgument for invalid arguments.
+
+    Word j is mix(id, generation, block_bytes) + (j + 1) * step modulo 2^64, in little endian. The
+    last word is cut to fit the block.
     """
     mixed = _mix(ids, generation, block_bytes)
     if out is None:
@@ -118,7 +120,10 @@ def _mix(ids: npt.ArrayLike, generation: int, block_bytes: int) -> Uint64Array:
 
 
 def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice, Uint8Array]]:
-    """Yields the expected payloads in tiles of (rows, columns, bytes), which reuse one buffer."""
+    """Yields the expected test data piece by piece, as (block range, byte range, data).
+
+    All pieces share one buffer, so each is valid only until the next is requested.
+    """
     words = min(-(-block_bytes // 8), _PIECE_WORDS)
     rows_max = max(1, min(len(mixed), _PIECE_ROWS_WORDS // words))
     ramp = np.arange(1, words + 1, dtype=np.uint64) * np.uint64(_STEP)
@@ -135,7 +140,7 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
 
 
 class OrphanCounter:
-    """Counts evictions of a block whose successor in the prefix chain was still stored.
+    """Counts how often a block was evicted while the next block of its prompt was still stored.
 
     The caller reports every put and eviction in order, so the count is independent of the store's
     own bookkeeping.
@@ -149,7 +154,7 @@ class OrphanCounter:
         self._num_children: Counter[bytes] = Counter()
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:
-        """Records a put of `chain[first:]`, given the status of each block."""
+        """Records a put of a prompt's blocks from index `first` on, given each block's status."""
         for place, status in enumerate(statuses, first):
             if status is Status.OK:
                 parent = chain[place - 1] if place else b""

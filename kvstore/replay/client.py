@@ -54,7 +54,9 @@ STDIN: Final = 0
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """Describes one request. It is sent `due_s` seconds after the start, or at once for None."""
+    """Describes one request, which is sent `due_s` seconds after the replay starts. If `due_s` is
+    None, the request is sent without waiting.
+    """
 
     index: int
     due_s: float | None
@@ -67,7 +69,7 @@ class Work:
     """Holds the settings that all clients of a replay share."""
 
     block_bytes: int
-    generation: int  # The generation is mixed into every payload.
+    generation: int  # This number seeds the test data that is written to the blocks.
     settle: bool  # If True, each request first waits for background eviction to catch up.
     chain_blocks_max: int
     salt: str  # This namespace salt, in hex, keeps replays on one node from sharing blocks.
@@ -161,7 +163,7 @@ class Client:
         return self.tally
 
     def settle(self) -> None:
-        """Waits for background eviction to catch up, and passes evictions to the orphan counter."""
+        """Waits for background eviction to catch up, and records which blocks were evicted."""
         settle(self.store)
         if self.orphans is not None:
             self.orphans.evicted(self.store.evicted())
@@ -232,7 +234,7 @@ class Client:
 
 
 def settle(store: Any) -> None:
-    """Waits until background eviction has refilled the free reserve. Raises on a timeout."""
+    """Waits until background eviction has reached its free space target. Raises on a timeout."""
     if not store.settle(timeout=SETTLE_TIMEOUT_S):
         raise KvstoreError(f"eviction did not catch up in {SETTLE_TIMEOUT_S:g} s")
 

@@ -37,7 +37,7 @@ from kvstore.replay.replay import (
 )
 from kvstore.replay.workload import Request, summarize
 
-# Repair starts after a node has been silent this long, because the default would outlast a replay.
+# A dead node's blocks are re-replicated after this delay; the default is too long for a replay.
 REPAIR_S: Final = 1.5
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 10.0
@@ -133,7 +133,7 @@ def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[C
 def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
     """Writes a new token to a temporary file, and yields the token and the server's flags."""
     token = secrets.token_hex(32)
-    # The token file gets a unique name, because an earlier server would reload a reused name.
+    # The file name is unique, because a server that is still running rereads its own token file.
     token_file = folder / f"token-{secrets.token_hex(4)}"
     token_file.touch(mode=0o600)
     token_file.write_text(token)
@@ -266,7 +266,10 @@ def replay_by_processes(
 
 
 def _await_repair(master: NodeAddress) -> tuple[int, int]:
-    """Waits for repair to go quiet. Returns the repaired bytes and the under-replicated blocks."""
+    """Waits until the cluster has stopped re-replicating the killed node's blocks.
+
+    Returns the number of bytes copied, and the number of blocks that are still under-replicated.
+    """
     last, still_since = (0, 0), time.monotonic()
     deadline = still_since + CALL_TIMEOUT_S
     while (now := time.monotonic()) < min(still_since + REPAIR_S, deadline):
@@ -280,7 +283,7 @@ def _await_repair(master: NodeAddress) -> tuple[int, int]:
 
 
 def _killing(victim: Child, after: int, advance: Callable[[], None]) -> Callable[[], None]:
-    """Wraps the progress callback `advance`, so that call number `after` kills `victim`."""
+    """Wraps the progress callback to kill the `victim` process after a given number of requests."""
     calls = itertools.count(1)
 
     def step() -> None:

@@ -66,7 +66,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Lookups newer than this poll are held back, as another server may have earlier ones.
+            # Lookups newer than this poll must wait, as another server may yet report earlier ones.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -98,9 +98,10 @@ class Recording:
                 self.lost += 1
 
     def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
-        """Converts one lookup from the store's block size to a request with 512-token blocks.
+        """Converts a recorded prefix lookup to a trace request with 512-token blocks.
 
-        Each trace block is identified by its end position and the store block that contains it.
+        The store may use another block size. A trace block's id is therefore derived from the
+        position of its last token, and the hash of the store block that contains that token.
         """
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens

@@ -38,10 +38,11 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# One block is the smallest free reserve, because 0 makes the store choose its default.
+# To avoid eviction, the store keeps just one block free; 0 would select the default reserve.
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
-SSD_SPARE: Final = 256 << 20  # The SSD tier needs extra space for the regions that it keeps free.
+# The SSD tier gets this much extra capacity, because it always keeps some of its space free.
+SSD_SPARE: Final = 256 << 20
 CLIENTS_MAX: Final = 256
 NODES_MAX: Final = 64
 
@@ -58,7 +59,8 @@ class ReplayOptions:
     clients: int = 1
     # The speed is in trace seconds per real second; 0 means as fast as possible.
     speed: float = 0.0
-    generation: int = 0  # The generation is mixed into every payload, to tell replays apart.
+    # This number seeds the blocks' test data, so that different replays can write different bytes.
+    generation: int = 0
     nodes: int = 1  # Multiple nodes run as a cluster with a master.
     replicas: int = 1  # Each block is stored on this many nodes.
     kill_node: bool = False  # If True, one node is killed halfway through the requests.
@@ -140,18 +142,20 @@ class ReplayReport:
     get: Percentiles
     put: Percentiles
     evictions: int
-    # `orphaned` counts blocks evicted before their successor, but only for an embedded store.
+    # This many blocks were evicted before their prompt's next block (in-process store only).
     orphaned: int | None
     blocks_left: int
     verified_bytes: int
     wrong_bytes: int
-    unread_blocks: dict[str, int]  # Failed reads of leased blocks are counted by status.
-    unstored_blocks: dict[str, int]  # Failed puts are counted in blocks, by status.
+    # Blocks that a lookup found but that could not be read are counted here by error status.
+    unread_blocks: dict[str, int]
+    unstored_blocks: dict[str, int]  # Blocks whose put failed are counted here by error status.
     mismatches: tuple[Mismatch, ...]
     # `late_ms_max` is the worst lag behind the trace's schedule, or None at speed 0.
     late_ms_max: float | None
     wall_s: float
-    repaired_bytes: int = 0  # Repair copied this many bytes after the node was killed.
+    # This many bytes were copied to restore the replicas of the killed node.
+    repaired_bytes: int = 0
     short_blocks: int = 0  # This many blocks were still under-replicated at the end.
 
     @property
@@ -165,14 +169,15 @@ class ReplayReport:
 
 
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
-    """Sizes a node's pool for the cache capacity plus one longest prompt per client.
+    """Sizes a node's pool to fit the cache capacity, plus the longest prompt once for each client.
 
-    All slots beyond `capacity_blocks` become the free reserve, so eviction stops at exactly that
-    capacity although the pool is rounded up to whole frames. With unlimited capacity, all distinct
-    blocks fit and nothing is evicted.
+    The pool is rounded up to a multiple of 2 MiB. Eviction is set to keep everything beyond
+    `capacity_blocks` free, so the rounding does not enlarge the cache. With unlimited capacity, all
+    distinct blocks fit and nothing is evicted.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
-    if options.capacity_blocks:  # Only a limited capacity is divided among the nodes.
+    # The capacity limit applies to the whole cluster, so each node gets an equal part.
+    if options.capacity_blocks:
         kept = -(-kept * options.replicas // options.nodes)
     wanted = kept + options.clients * summary.chain_blocks_max + UNLIMITED_RESERVE
     frames = _core.frames_for(wanted, options.block_bytes)

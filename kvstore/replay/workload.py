@@ -119,7 +119,7 @@ class Workload:
     """
 
     rate_per_s: float = 4.0  # Requests of all kinds arrive as one Poisson process at this rate.
-    # This share of requests are tool calls; Mooncake's published tool and agent mix has 0.54.
+    # This fraction of requests are tool calls; in Mooncake's tool and agent trace it is 0.54.
     tool_share: float = 0.2
     # There are this many shared tool prompts, with popularity proportional to 1/rank.
     tools: int = 6
@@ -134,7 +134,8 @@ class Workload:
     open_chats: int = 120
     first_tokens: int = 4_500  # A chat's first question has this mean length, including documents.
     turn_tokens: int = 1_200  # Each later question of a chat has this mean length.
-    output_tokens: int = 350  # A chat's answers have this mean length, and join its history.
+    # A chat's answers have this mean length, and become part of the next turn's prompt.
+    output_tokens: int = 350
     turns: float = 4.0  # A chat has this many turns on average.
     input_tokens_max: int = 32_768  # A chat ends when its history reaches this length.
 
@@ -220,7 +221,7 @@ class _Generator:
         return [_Prompt(int(length)) for length in lengths]
 
     def _shared_ids(self, prompt: _Prompt) -> list[int]:
-        """Returns a copy of the ids of a shared prompt's full blocks, for a request to extend."""
+        """Returns a shared prompt's full block ids, in a new list that the caller may extend."""
         self._name_full_blocks(prompt)
         return list(prompt.full_ids)
 
@@ -228,7 +229,7 @@ class _Generator:
         self._name_full_blocks(prompt)
         if prompt.tokens % BLOCK_TOKENS == 0:
             return tuple(prompt.full_ids)
-        # A partial last block gets a single-use id, because the next turn changes its content.
+        # A partial last block's id is never reused, because the next turn adds tokens to the block.
         return (*prompt.full_ids, self._take_id())
 
     def _name_full_blocks(self, prompt: _Prompt) -> None:

@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request
 
 NEVER: Final = 1 << 40  # This value is the next-use index of a block that is never used again.
-# DEPTHS exceeds any block's position in a prompt, so that positions only break ties in a rank.
+# No prompt has this many blocks, so a block's position fits in the low bits of an eviction score.
 DEPTHS: Final = 1 << 20
 
 
@@ -32,8 +32,8 @@ class Cache(Protocol):
         """Serves a request. Returns the number of prefix blocks hit, and the evicted ids."""
 
 
-# A rank function orders blocks for eviction, and the lowest rank is evicted first.
-# A rank function takes (use count, request index, depth in the prompt, next request to use it).
+# A rank function gives each block a score, and the block with the lowest score is evicted first.
+# A rank function takes a block's (use count, latest request, position in the prompt, next request).
 Rank = Callable[[int, int, int, int], int]
 
 
@@ -53,7 +53,9 @@ def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Ranks like LFU, but treats a block as 100 requests older for each block that precedes it."""
+    """Evicts the least frequently used block. Ties go to blocks that are old or late in their
+    prompt, where one position in the prompt weighs as much as 100 requests of age.
+    """
     return (count << 40) + request - 100 * depth
 
 
@@ -77,7 +79,7 @@ class RankedCache:
         evicted: list[int] = []
         for depth, (key, following) in enumerate(zip(ids, next(self._next_requests), strict=True)):
             if depth == self._capacity and rank is rank_optimum:
-                break  # As on a real node, a prompt that exceeds the cache keeps its prefix.
+                break  # As on a real node, only the first blocks of an oversized prompt are cached.
             while key not in held and len(held) >= self._capacity:
                 least, victim = heapq.heappop(order)
                 if held.get(victim) == least:
@@ -142,8 +144,9 @@ def hit_blocks(
 ) -> list[int]:
     """Replays a trace through one cache, and returns the number of blocks that each request hits.
 
-    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD, where
-    `adaptive` evicts further ahead. Raises InvalidArgument for invalid arguments.
+    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD. The
+    larger it is, the earlier the adaptive policy selects blocks for eviction. Raises
+    InvalidArgument for invalid arguments.
     """
     if capacity_blocks < 0 or not trace:
         raise InvalidArgument("a simulation needs requests, and capacities of 0 blocks or more")

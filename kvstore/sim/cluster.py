@@ -35,7 +35,7 @@ class Run:
     served: list[Served]
     loads: list[tuple[float, float]] = field(default_factory=list)
     copied_blocks: int = 0
-    # `late_s` sums how far the requests of a live run lagged behind their schedule.
+    # With emulated engine processes, this is the total time by which requests fell behind schedule.
     late_s: float = 0.0
 
 
@@ -109,7 +109,7 @@ def serve(
     engines = [Engine(options.cost) for _ in range(options.decode_instances)]
     decisions: dict[int, Decision] = {}
     run = Run(list(requests))
-    # An event is (time, tie-breaker, request whose prefill ends or None, decode engine).
+    # An event is (time, tie-breaker, request, decode engine); the request is set if a prefill ends.
     events: list[tuple[float, int, Served | None, int]] = []
     arrivals = iter(requests)
     arrival = next(arrivals, None)

@@ -26,7 +26,7 @@ from kvstore.replay.workload import BLOCK_TOKENS
 
 MODES: Final = ("whole", "prefix", "chunked", "single")
 CHUNK_TOKENS: Final = 2_048
-# This many cached blocks are assumed to fit in GPU memory beside the weights and running requests.
+# A simulated engine's prefix cache in GPU memory holds this many blocks.
 PREFIX_BLOCKS: Final = 1_000
 BATCH_MAX: Final = 256  # This limit on the requests in a batch is a common default of engines.
 
@@ -46,7 +46,7 @@ class Served:
     finished_s: float = -1.0
     tbt_s: float = 0.0  # The request's TBT is the mean of its slowest 10% of times between tokens.
     refused: str | None = None
-    # The request began decoding at this index in its engine's history of steps.
+    # This index into the engine's history of decode steps marks where the request began decoding.
     first_step_run: int = 0
 
     @property
@@ -64,16 +64,18 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class _StepRun:
-    """Records a run of equally long decode steps between two calls of `wake`."""
+    """Records consecutive decode steps of equal duration, which are simulated as a single event."""
 
     steps: int
     step_s: float
     began_s: float
-    waited_s: float  # Prefills stalled decoding for this long before the first step.
+    waited_s: float  # Decoding was blocked by prefills for this long before these steps began.
 
 
 class Engine:
-    """Simulates one engine. Requests enter by `submit`, or by `join` if they are prefilled."""
+    """Simulates one inference engine. Call `submit` to add a new request, or `join` to add one that
+    another engine has already prefilled.
+    """
 
     def __init__(self, cost: CostModel, mode: str = "whole") -> None:
         self.next_s = math.inf
@@ -89,10 +91,12 @@ class Engine:
         self._computed = 0  # A chunked prefill has computed this many tokens of the current prompt.
         # `_prompt_steps` is 1 while a prefill or prefill chunk is running, else 0.
         self._prompt_steps = 0
-        self._step = 0  # This many decode steps were complete at the last `wake`.
-        self._since_s = 0.0  # The last `wake` happened at this time.
+        # This many decode steps were complete at the engine's last simulation event.
+        self._step = 0
+        self._since_s = 0.0  # The engine's last simulation event happened at this time.
         self._step_s = 0.0
-        self._steps = 0  # This many decode steps run between the last `wake` and the next.
+        # This many decode steps run between the engine's last simulation event and its next.
+        self._steps = 0
         self._step_runs: list[_StepRun] = []
         self._waited_s = 0.0  # Prefills have taken this long since the last decode step.
 
@@ -172,7 +176,7 @@ class Engine:
                 self.next_s = max(now, self._since_s + begun * self._step_s)
 
     def _plan(self, now: float) -> None:
-        """Starts the next prefill or run of decode steps, and sets `next_s` to its end."""
+        """Starts the next prefill or series of decode steps, and sets `next_s` to its end time."""
         self._since_s = now
         self._prompt_steps = self._steps = 0
         room = len(self._running) < (1 if self._mode == "single" else BATCH_MAX)

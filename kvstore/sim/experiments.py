@@ -24,7 +24,7 @@ from kvstore.sim.figures import Figures, Prompts, figures_of, highest_rates, sim
 from kvstore.text import read_toml
 
 LAYERS: Final = 80  # The 70B model in the Mooncake papers has this many layers.
-# A trace whose name has this prefix substitutes for one of the papers' unavailable traces.
+# This file name prefix marks traces that substitute for the Mooncake papers' unavailable ones.
 STAND_IN: Final = "standin_"
 # A result counts as reproduced only if its relative error from the paper is within this limit.
 NEAR: Final = 0.25
@@ -38,12 +38,13 @@ class Check:
 
     what: str
     figure: str
-    over: str = ""  # If set, `figure` is divided by the metric with this name.
+    # If set, the checked value is a ratio, and this field names the metric in the denominator.
+    over: str = ""
     paper: float
     low: float = -math.inf
     high: float = math.inf
     stretch: bool = False  # A stretch goal is a result that has not been reproduced yet.
-    # A check is shown but not scored if its value was used to pick a setting or interpretation.
+    # If True, this value guided the experiment's setup, so the check is shown but not scored.
     picked: bool = False
 
 
@@ -84,10 +85,10 @@ class Experiment:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Holds the simulated value for a check.
+    """Holds the simulator's result for one value that a paper reports.
 
-    `spread` is half the range of the values across seeds. `rests_on` has the keys of CAVEATS that
-    describe how the setup differs from the paper's.
+    `spread` is half the range of the results across seeds. The `rests_on` field lists how the setup
+    differs from the paper's, as keys of CAVEATS.
     """
 
     check: Check
@@ -102,7 +103,11 @@ class Outcome:
 
     @property
     def reproduced(self) -> bool:
-        """Returns whether the value is in a two-sided range and within NEAR of the paper's."""
+        """Returns whether the simulation reproduces the paper's value.
+
+        The result must pass a check that has both a lower and an upper bound, and its relative
+        error must be at most NEAR.
+        """
         check = self.check
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
         return self.holds and two_sided and abs(self.ours - check.paper) <= NEAR * abs(check.paper)
@@ -197,9 +202,10 @@ def _value(check: Check, figures: Figures) -> float:
 
 
 def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
-    """Simulates a cluster for each run, which has the settings of `simulate` and maybe a `trace`.
+    """Simulates a cluster for each configuration in the experiment, and returns the metrics.
 
-    After the first seed, only the runs with the random router are repeated.
+    A configuration has the settings for `simulate`, and may name its own trace. Only the random
+    router depends on the seed, so other configurations are simulated just once.
     """
     figures: Figures = {}
     for name, given in experiment.runs.items():
@@ -216,7 +222,7 @@ def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
 
 
 def _rates(experiment: Experiment, _: Traces, seed: int) -> Figures:
-    """Finds, for each run's workload, the highest of its `rates` that its `systems` sustain."""
+    """Finds the highest request rate that each system sustains on the experiment's workloads."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rest = dict(settings)
@@ -227,7 +233,7 @@ def _rates(experiment: Experiment, _: Traces, seed: int) -> Figures:
 
 
 def _cache(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
-    """Measures the hit ratios of each run's eviction `policy` at each of its `capacities`."""
+    """Measures the hit ratios for each eviction policy and cache capacity in the experiment."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rows = traces.rows(settings.get("trace", experiment.trace))
@@ -239,7 +245,7 @@ def _cache(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
-    """Computes the request count, mean lengths and maximum hit ratio of each run's `trace`."""
+    """Computes the request count, mean lengths and maximum hit ratio of the experiment's traces."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         rows = traces.rows(settings["trace"])
@@ -252,7 +258,9 @@ def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _layers(experiment: Experiment, _: Traces, _seed: int) -> Figures:
-    """Computes the latency that saving KV adds to a prefill, when serial and when layer-wise."""
+    """Computes the latency that saving KV adds to a prefill, both when the KV is saved afterwards
+    and when saving overlaps the prefill layer by layer.
+    """
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         tokens = settings["tokens"]

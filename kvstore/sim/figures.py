@@ -16,14 +16,16 @@ from kvstore.sim.cluster import Run, serve, serve_colocated, within
 from kvstore.sim.engine import Served
 
 Figures = dict[str, float]
-SHARED_IDS: Final = 1 << 40  # Shared blocks are numbered from here, and unique blocks from 0.
+# Ids of shared prefix blocks start at this value, so they never collide with other block ids.
+SHARED_IDS: Final = 1 << 40
 
 
 def simulate(requests: Sequence[Served], settings: Mapping[str, Any]) -> Run:
     """Runs one simulation with the settings from an experiment file.
 
-    Settings that include `instances` go to `serve_colocated`, and others to `ConductorOptions`.
-    `cost` names a preset cost model, and `step_request_s` overrides that field of the preset.
+    If the settings have an `instances` key, prefill and decode are colocated. Otherwise they are
+    disaggregated, and the settings are fields of `ConductorOptions`. The `cost` key names a preset
+    cost model, and `step_request_s` overrides that field of the preset.
     """
     rest = dict(settings)
     cost = preset(rest.pop("cost", A800_LLAMA_70B_SERVED.name))
@@ -74,7 +76,8 @@ def _load_figures(loads: Sequence[tuple[float, float]]) -> Figures:
 class Prompts:
     """Describes a synthetic workload of equally long prompts with Poisson arrivals.
 
-    Each prompt starts with a prefix of `shared_tokens`, which `askers` requests share on average.
+    Each prompt starts with a shared prefix that is `shared_tokens` long. The `askers` field is the
+    average number of requests with the same prefix.
     """
 
     tokens: int
@@ -101,11 +104,11 @@ class Prompts:
 def highest_rates(
     systems: Mapping[str, Mapping[str, Any]], prompts: Prompts, rates: Sequence[float], seed: int
 ) -> Figures:
-    """Finds the highest rate that each system sustains, by the rule in Mooncake's arXiv report.
+    """Finds the highest request rate that each system sustains, as Mooncake's arXiv report does.
 
-    The P90 TTFT must stay within 10 times its baseline, and the P90 TBT within 5 times. A baseline
-    is the mean over all systems at the lowest rate. A system's `judged_by` can select just one of
-    the two limits.
+    P90 TTFT may rise to 10 times its baseline, and P90 TBT to 5 times. The baselines are measured
+    at the lowest rate and averaged over all systems. A system's `judged_by` setting can restrict
+    the test to TTFT or to TBT.
     """
     measured: dict[tuple[str, float], dict[str, float]] = {}
     for name, settings in systems.items():

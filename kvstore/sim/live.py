@@ -30,19 +30,24 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-# A run that lags by more than this share of the TTFT measures the host, not the routing policy.
+# A measurement is invalid if a slow host delays requests by more than this fraction of the TTFT.
 LATE_MAX: Final = 0.1
-OPEN_CHATS: Final = 20  # With few concurrent chats, even a short trace has follow-up turns.
+# Few chats run concurrently, so that chats reach their second turn even in a short trace.
+OPEN_CHATS: Final = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiveOptions:
-    """Configures a live run. The constructor raises InvalidArgument for invalid options."""
+    """Configures a comparison of the simulator with emulated engines on real store nodes.
+
+    The constructor raises InvalidArgument for invalid options.
+    """
 
     engines: int = 4
     requests: int = 200
-    rate_per_s: float = 4.0  # This many requests arrive per trace second, across all engines.
-    speed: float = 10.0  # This many trace seconds pass per real second.
+    # This many requests arrive per second of simulated time, across all engines.
+    rate_per_s: float = 4.0
+    speed: float = 10.0  # Simulated time runs this many times faster than real time.
     seeds: int = 1
 
     def __post_init__(self) -> None:
@@ -54,15 +59,18 @@ class LiveOptions:
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """Holds the measured and simulated mean TTFT for one router and seed, in trace seconds."""
+    """Holds the measured and the simulated mean TTFT for one routing policy and seed. Both are in
+    seconds of simulated time.
+    """
 
     router: str
     seed: int
     measured_s: float
     simulated_s: float
-    cached_share: float  # `cached_share` is the token hit ratio of the live run.
+    cached_share: float  # This is the token hit ratio measured with real store nodes.
     copied_blocks: int
-    late_s: float  # `late_s` is the mean lag per request, from late sends and overlong prefills.
+    # On average, the host delayed a request this long by sending or prefilling it too slowly.
+    late_s: float
 
     @property
     def in_time(self) -> bool:
@@ -89,7 +97,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
                     seed=seed,
                 )
                 live = serve_live(requests_of(trace), settings, nodes, options.speed)
-                # The simulated caches fit the whole trace, because the live nodes do too.
+                # The real nodes hold every block of the trace, so the simulated caches must too.
                 room = summarize(trace).distinct_blocks
                 simulated = serve(requests_of(trace), settings, room)
                 found.append(
@@ -181,7 +189,8 @@ def _drive(
             cached = message["cached_blocks"] * conductor.options.block_tokens
             request.cached_tokens = min(cached, request.tokens)
             run.copied_blocks += message["copied_blocks"]
-            conductor.given_up(decision)  # Live runs end each request after its prefill.
+            # Decoding is not emulated, so the request ends after its prefill.
+            conductor.given_up(decision)
     return run
 
 

@@ -32,26 +32,31 @@ from kvstore.replay.checkers import check_payload, make_payload
 from kvstore.replay.workload import BLOCK_TOKENS
 from kvstore.spec import BlockSpec
 
-# The emulated blocks are small, but the cost model charges the time of real 160 MiB blocks.
+# The emulated engine stores small blocks, but sleeps as long as real 160 MiB blocks would take.
 BLOCK_BYTES: Final = 64 << 10
-WAIT_S: Final = 30.0  # A copy waits at most this long for blocks that are still being computed.
+# An engine waits at most this long for prefix blocks that another engine is still computing.
+WAIT_S: Final = 30.0
 
 
 class LiveEngine:
-    """Prefills one prompt at a time. `stores` has every node, and `number` selects its own."""
+    """Emulates an engine that prefills one prompt at a time.
+
+    `stores` has a client for every store node, and `stores[number]` is this engine's local node.
+    """
 
     def __init__(
         self, stores: Sequence[kvstore.Store], number: int, cost: CostModel, speed: float
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # `meant_s` sums the real seconds that the engine was meant to sleep or wait.
+        # Intentional sleeps and waits are summed here, to tell them from delays of a slow host.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
-        """Emulates a prefill, yields its hit counts at the first token, then stores new blocks.
+        """Emulates a prefill, yields its cache hit counts, and then stores the new blocks.
 
-        With a `source`, any of the first `want` blocks that are missing are copied from that node.
+        If `source` names another node, blocks are first copied from there until the local prefix is
+        `want` blocks long.
         """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks
@@ -68,7 +73,7 @@ class LiveEngine:
         self._put(ids, blocks, cached)
 
     def _copy(self, source: kvstore.Store, ids: Any, held: int) -> int:
-        """Copies the blocks after the first `held` to this engine's node. Returns their count."""
+        """Copies the blocks `ids[held:]` to this engine's node, and returns their count."""
         asked_s = time.perf_counter()
         if not source.wait(keys_from_ids(source.spec, ids), WAIT_S):
             raise KvstoreError(f"blocks to copy did not come in {WAIT_S:g} s; use a lower --speed")
@@ -80,7 +85,7 @@ class LiveEngine:
         return len(ids) - held
 
     def _read(self, store: kvstore.Store, ids: Any, skip: int) -> Any:
-        """Reads the blocks after the first `skip`, and verifies every byte."""
+        """Reads the blocks `ids[skip:]`, and verifies every byte."""
         out = np.empty((len(ids) - skip, BLOCK_BYTES), dtype=np.uint8)
         if len(out):
             result = store.get(keys_from_ids(store.spec, ids)[skip:], out)
@@ -94,7 +99,9 @@ class LiveEngine:
             raise KvstoreError(f"a node did not take blocks: {result}")
 
     def _sleep(self, begun_s: float, took_s: float) -> None:
-        """Sleeps until `took_s` trace seconds have passed since the real time `begun_s`."""
+        """Sleeps until an emulated operation ends. The operation began at the real time `begun_s`,
+        and takes `took_s` seconds of simulated time.
+        """
         self.meant_s += took_s / self._speed
         time.sleep(max(0.0, begun_s + took_s / self._speed - time.perf_counter()))
 

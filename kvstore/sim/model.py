@@ -42,7 +42,7 @@ _ATTENTION: Final = {
 _RECURRENT: Final = {"linear_attention", "mamba", "M"}
 _WITHOUT_KV: Final = {"mlp", "moe", "-", "E"}
 
-# Each KV dtype maps to (bits per element including block scales, scale bytes per K or V head).
+# Each KV dtype maps to (effective bits per element, bytes of quantisation scale per K or V head).
 _FORMATS: Final[dict[str, tuple[float, int]]] = {
     **{name: (8 * size, 0) for name, size in DTYPE_BYTES.items()},
     **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), (8, 0)),

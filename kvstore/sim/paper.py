@@ -15,7 +15,10 @@ LEAST_LOG: Final = 1e-3
 
 
 def verdict(outcome: Outcome) -> str:
-    """Returns REPRODUCED, DIRECTION ONLY or FAILED, or "not scored" for a value used in tuning."""
+    """Returns how well a result matches the paper: REPRODUCED, DIRECTION ONLY or FAILED.
+
+    Returns "not scored" if the paper's value was used to tune the simulation.
+    """
     if outcome.check.picked:
         return "not scored"
     word = "REPRODUCED" if outcome.reproduced else "DIRECTION ONLY" if outcome.holds else "FAILED"

@@ -24,7 +24,7 @@ GIB: Final = 1 << 30
 # The SSD tier's file header (cpp/disk/disk_file.cc) takes this much of its capacity.
 SSD_HEADER_BYTES: Final = 1 << 20
 MONTH_HOURS: Final = 730
-# A trace is replayed at up to this many sizes, halving from a power of two that fits all blocks.
+# A trace is simulated at up to this many store sizes, each half as large as the previous one.
 SIZES: Final = 9
 
 
@@ -32,8 +32,8 @@ SIZES: Final = 9
 class Size:
     """Holds the estimates for one store size.
 
-    `filled` is False until the traffic has filled a cache of this size, and until then the hit
-    ratio may still rise.
+    The `filled` flag is False if there has been too little traffic to fill a cache of this size. In
+    that case the hit ratio may still rise.
     """
 
     dram_bytes: int
@@ -41,8 +41,9 @@ class Size:
     hit_ratio: float
     today: bool = False
     filled: bool = True
-    other_hit_ratio: float | None = None  # This hit ratio applies under `Plan.other_policy`.
-    # These shares of the prompt tokens are None unless the engines' own cache hits are known.
+    # This is the hit ratio with the alternative eviction policy, `Plan.other_policy`.
+    other_hit_ratio: float | None = None
+    # These per-cache hit fractions are None unless the engines' own cache hits are known.
     engine_share: float | None = None
     store_share: float | None = None
     other_store_share: float | None = None
@@ -78,10 +79,11 @@ class Plan:
     token_bytes: float
     hourly_tokens: float | None
     period_s: float  # The observed traffic spans this long.
-    doubt: str = ""  # A warning is set if the hit ratio curve disagrees with the real hit ratio.
+    # This warning is set if the predicted hit ratio disagrees with the measured one.
+    doubt: str = ""
     other_policy: str | None = None  # A trace is also replayed under this policy, for comparison.
     trace_sample: int = 1  # One in every `trace_sample` blocks of the trace was replayed.
-    # If True, the store's share includes hits that engines would have served from their own caches.
+    # If True, the store is also credited with hits that the engines' own caches would have served.
     includes_engine_hits: bool = True
     no_forecast: str = ""  # This text explains why `hourly_tokens` is None.
 
@@ -110,7 +112,9 @@ class Prices:
         return self._cost(size, hourly_tokens * (1 - size.hit_ratio))
 
     def net_monthly_cost(self, size: Size, hourly_tokens: float) -> float:
-        """Returns the cost of the memory, plus prefilling what both store and engines miss."""
+        """Returns the monthly cost of the memory, plus that of the GPU time to prefill the tokens
+        that neither the store nor the engines have cached.
+        """
         return self._cost(size, hourly_tokens * size.computed_share)
 
     def _cost(self, size: Size, hourly_prefill: float) -> float:
@@ -122,7 +126,10 @@ class Prices:
 
 
 def _tiers(total_bytes: int, dram_bytes: int, on_ssd: bool) -> tuple[int, int]:
-    """Splits a size into (DRAM, SSD) bytes. With `on_ssd`, bytes beyond `dram_bytes` are SSD."""
+    """Divides a store size into (DRAM bytes, SSD bytes).
+
+    If `on_ssd` is True, DRAM is capped at `dram_bytes` and the rest is SSD. Otherwise all is DRAM.
+    """
     dram = min(total_bytes, dram_bytes) if on_ssd else total_bytes
     return dram, total_bytes - dram
 
@@ -160,10 +167,11 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Adds to each size the shares of tokens that the engines' caches and the store serve.
+    """Estimates, for each store size, what fraction of prompt tokens the engines' own caches would
+    serve, and what fraction the store would.
 
-    The current size uses the shares that the engines have reported. At other sizes, the store's
-    share changes by the hits that it gains or loses beyond the engines' own.
+    For the current size, the engines have reported both fractions. For other sizes, the store's
+    fraction follows the predicted change in hit ratio, ignoring hits that the engines serve anyway.
     """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
@@ -189,11 +197,11 @@ def sizes_for(trace: Sequence[Request], token_bytes: int, today_bytes: int) -> l
 def _hits(
     sample: Sample, policy: str, token_bytes: int, dram_bytes: int, ssd_bytes: int
 ) -> list[int]:
-    """Returns each request's hit blocks in a store with the given DRAM and SSD sizes.
+    """Returns how many blocks each request hits in a store with the given DRAM and SSD sizes.
 
-    If the SSD tier is the larger one, every policy but `adaptive` is simulated as LRU, because only
-    `adaptive` controls SSD eviction. A promoted block keeps its SSD copy, so the estimated overlap
-    of the tiers is subtracted from the capacity.
+    Only the adaptive policy controls eviction from SSD, so other policies are simulated as LRU if
+    the SSD tier is larger than DRAM. A block that is read back into DRAM also stays on SSD, so the
+    estimated size of these duplicates is subtracted from the capacity.
     """
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)

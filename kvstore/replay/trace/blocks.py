@@ -13,11 +13,11 @@ BLOCK_TOKENS_MAX: Final = 1 << 16
 
 
 def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
-    """Returns the block size that fits every row's length and number of ids.
+    """Infers a trace's block size from each row's token count and number of block ids.
 
-    Either all partial last blocks of a file have an id, or none has. If several sizes fit, 512
-    (Mooncake's) is preferred, and then a unique power of two. Raises InvalidArgument if no size
-    fits or the size remains ambiguous.
+    A file may give a prompt's partial last block an id or not, but must be consistent. If several
+    sizes fit, Mooncake's 512 is preferred, or else the only power of two among them. Raises
+    InvalidArgument if no size fits or the size remains ambiguous.
     """
     sizes = range(given, given + 1) if given else range(1, BLOCK_TOKENS_MAX + 1)
     with_partial = without = sizes

@@ -22,14 +22,16 @@ CHAIN_BLOCKS_MAX: Final = 1 << 20
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Run:
-    """Represents an edge of the prefix tree: a run of blocks with consecutive ids.
+    """Represents an edge of the prefix tree: a sequence of blocks with consecutive ids.
 
-    The run starts at block index `depth` of a prompt, and `parent` contains the block before it.
+    `depth` is the position of the edge's first block within a prompt. `parent` is the edge that
+    contains the preceding block.
     """
 
     parent: _Run | None
     depth: int
-    first: int  # `first` is the id of the run's first block.
+    # The blocks on this edge of the prefix tree have consecutive ids, starting with this one.
+    first: int
 
 
 class Chain(Sequence[int]):
@@ -46,7 +48,9 @@ class Chain(Sequence[int]):
         self.last_run, self._length = run, length
 
     def runs(self) -> Iterator[tuple[_Run, int]]:
-        """Yields (run, number of its blocks in this prompt), from the last run to the first."""
+        """Walks the prefix tree from the end of this prompt to the root. Yields each edge, and how
+        many of the edge's blocks belong to the prompt.
+        """
         run, end = self.last_run, self._length
         while run is not None:
             yield run, end - run.depth
@@ -79,7 +83,7 @@ class Chain(Sequence[int]):
 
 
 def count_distinct(chains: Sequence[Iterable[int]]) -> int:
-    """Counts the distinct blocks in one trace's prompts, without expanding `Chain` objects."""
+    """Counts the distinct blocks in a trace's prompts, without unpacking compressed id lists."""
     read = [chain for chain in chains if isinstance(chain, Chain)]
     if len(read) < len(chains):
         return len(set(itertools.chain.from_iterable(chains)))
@@ -88,7 +92,8 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            if before:  # This run was visited earlier, so its ancestors are already counted.
+            # An earlier prompt used this edge of the prefix tree, so its ancestors are counted.
+            if before:
                 break
     return sum(used.values())
 
@@ -99,9 +104,9 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # The edges of the prefix tree are keyed by (parent block's number, next id in the file).
+        # A prefix tree edge is keyed by its parent block and the trace's id for its first block.
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
-        # `_sessions` maps each session to (first id in the file, full blocks, token count).
+        # Each chat session maps to (id of its first block, blocks so far, tokens so far).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
 
     def next(self, turn: Turn) -> tuple[int, Chain]:
@@ -111,7 +116,7 @@ class Chains:
         """
         first_id, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
-        # A row that repeats its session's first block is a full prompt, even if it has a delay.
+        # A row that starts with its session's first block is a whole prompt, not just a new turn.
         if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
@@ -130,9 +135,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """Returns the chain for the file ids `ids`, and adds any missing blocks to the tree.
+        """Looks a prompt up in the prefix tree, adds any missing blocks, and returns its `Chain`.
 
-        The walk starts after the block `parent`. A negative `parent` is the root of an id scope.
+        `ids` are the block ids as written in the trace file. The lookup starts below the tree node
+        `parent`. Negative values are roots: prompts under different roots never share blocks.
         """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):

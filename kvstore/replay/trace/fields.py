@@ -12,7 +12,8 @@ from kvstore.config import show
 from kvstore.replay.trace.dates import EitherDate, read_date
 from kvstore.replay.trace.rows import Cell, Row
 
-NUMBER_MAX: Final = 1 << 53  # Counts and times are limited to what a float represents exactly.
+# Counts are limited to the range in which a float represents every integer exactly.
+NUMBER_MAX: Final = 1 << 53
 TIME_MAX: Final = 1 << 63
 _NUMBER: Final = re.compile(r"\s*[+-]?\d{1,40}(?:\.(\d{1,40}))?(?:[eE]([+-]?\d\d?))?\s*")
 _NO_PROMPT: Final = re.compile(r"[\d\s.,:/+\-TZEeAPM]{,40}")

@@ -49,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# Block or token ids already cover the whole prompt, so a row's text fields need no warning.
+# If a row gives its prompt as block or token ids, its text fields are ignored without a warning.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
@@ -63,10 +63,10 @@ class Turn:
     line: int = 0
     input_length: int
     output_length: int | None
-    # Each id identifies a block's content or its whole prefix; None means that no block is shared.
+    # These are the file's ids for the prompt's blocks. With None, all blocks count as unique.
     ids: Sequence[int] | None
     block_tokens: int = 0
-    scope: int = 0  # Equal ids in different scopes refer to different blocks.
+    scope: int = 0  # Two requests can share blocks only if they have the same scope number.
     time: float | datetime | EitherDate | None = None
     is_time_assumed: bool = False
     unit: str = ""
@@ -74,7 +74,7 @@ class Turn:
     usual_unit: str = ""
     session: str | None = None
     delay: float | None = None  # The delay is measured from the session's previous turn.
-    # True means that the row has only the tokens added since the previous turn; None is undecided.
+    # This is True if the row omits the chat history and has only new tokens, or None if unknown.
     adds: bool | None = False
 
 
@@ -93,7 +93,7 @@ class Forms:
         self._first_model: Any = None
         self._rows = 0
         self._scopes: dict[tuple[int, str], int] = {}
-        # Hashes of the chats seen so far detect a later row that continues one of them.
+        # Each chat's hash is kept, in order to recognise a later row that continues the chat.
         self._logged_chats: set[int] = set()
         self.unread = Unread()
 
@@ -135,10 +135,11 @@ class Forms:
             self._warn("the rows name several models, but are taken to go to one")
 
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
-        """Yields the requests of a kv-cache-tester conversation, including those of subagents.
+        """Yields the requests of a conversation in kv-cache-tester's format, including subagents.
 
-        A subagent's times may be relative to its own start or to the conversation's. The reader
-        picks the interpretation that puts the subagent's first request closer to its start.
+        A subagent's timestamps may count from the start of the subagent or of the whole
+        conversation. This method picks whichever puts the first request closer to the time at which
+        the subagent was launched.
         """
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
@@ -230,10 +231,11 @@ class Forms:
         return tokens if continues else tokens + self._tokens.opening("assistant")
 
     def _whole_chat(self, row: Row, field: str, messages: list[Message]) -> list[Turn]:
-        """Expands a full chat into one request per answer, plus one for a final open question.
+        """Converts a chat transcript to requests: one for each assistant message, and one more if
+        the chat ends with an unanswered question.
 
-        A log may repeat the growing chat after every answer. A row that continues an earlier row
-        therefore yields only its new requests.
+        Some logs write the whole chat again after every answer. If a row extends an earlier row,
+        only the new requests are returned.
         """
         form = "ShareGPT's form" if field == "conversations" else "whole chats"
         size, opening = self._block_tokens, self._tokens.opening("assistant")

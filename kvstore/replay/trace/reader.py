@@ -48,7 +48,7 @@ class Trace:
     block_tokens: int
     found: str
     warnings: tuple[str, ...]
-    # `busy_s` is how long requests kept arriving, ignoring long pauses and guessed arrival times.
+    # This is the trace's duration without long pauses, based only on requests with known times.
     busy_s: float | None = None
 
 
@@ -59,10 +59,11 @@ def load_trace(
     *,
     compact: bool = False,
 ) -> Trace:
-    """Loads a trace in one pass over the file, calling `advance` PROGRESS_STEPS times.
+    """Loads a trace file, and calls the progress callback `advance` PROGRESS_STEPS times.
 
-    With `compact`, each `hash_ids` is a `Chain`, which unlike a tuple needs no memory per id.
-    Raises InvalidArgument with the file, the line and the cause, or with the missing flag.
+    If `compact` is True, each request's block ids are a compressed `Chain` instead of a tuple, to
+    save memory. Raises InvalidArgument with a message that names the invalid line or the missing
+    command-line flag.
     """
     name, options = os.fspath(path), options or TraceOptions()
     warnings: dict[str, None] = {}
@@ -111,10 +112,11 @@ def _turns(
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Decides whether a session's unmarked rows are full prompts or only the newly added tokens.
+    """Guesses whether a session's rows are whole prompts or only each turn's new tokens, if the
+    file does not say.
 
-    They count as additions if most follow-up rows start with a block that no earlier row of their
-    session starts with.
+    Whole prompts of one session normally start with the same block. If most follow-up rows start
+    with a new block instead, the rows are taken to contain only new tokens.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]

@@ -112,7 +112,7 @@ class _Json:
                 row, end = self._decoder.raw_decode(self._window, self._at)
                 break
             except json.JSONDecodeError as error:
-                # An error on the window's last line may only mean that the row is not fully read.
+                # A parse error on the last buffered line may just mean that more must be read.
                 if self._window.find("\n", error.pos) < 0 and self._widen():
                     continue
                 self._move(error.pos)

@@ -20,7 +20,8 @@ from kvstore.replay.model_files import INSTALL, ModelFiles
 from kvstore.replay.trace.fields import BadRow
 
 ESTIMATED_TOKEN_BYTES: Final = 4
-_BEGIN: Final = [-3]  # Negative ids represent the template's special tokens, and match no real id.
+# A chat template's special tokens get negative ids, which cannot collide with real token ids.
+_BEGIN: Final = [-3]
 _END: Final = [-4, -5]
 _MEDIA: Final = re.compile("image|audio|video|file")
 

@@ -15,7 +15,8 @@ from kvstore.replay.trace.forms import Turn
 
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
 TURN_GAP_S: Final = 60  # This gap is assumed between turns that have no timestamp or delay.
-PAUSE_S_MAX: Final = 10  # A gap between requests adds at most this much to a trace's busy time.
+# When a trace's duration is measured, a pause between requests counts for at most this long.
+PAUSE_S_MAX: Final = 10
 _YEAR_MS: Final = 365 * 86_400_000
 _UNIX_MS: Final = (1e12, 4e12)  # This range of Unix times covers the years 2001 to 2096.
 _COMPACT_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d([0-5]\d){1,2}")
@@ -75,7 +76,10 @@ def busy_s(times_ms: Iterable[int]) -> float:
 
 
 def _settle_dates(name: str, timed: Sequence[Turn]) -> None:
-    """Resolves ambiguous dates by the one order of day and month that makes all of them valid."""
+    """Decides whether dates such as 01/02/2026 put the day or the month first.
+
+    Raises InvalidArgument unless exactly one interpretation makes all of the file's dates valid.
+    """
     dated = [(turn, turn.time) for turn in timed if isinstance(turn.time, EitherDate)]
     if not dated:
         return
@@ -131,7 +135,9 @@ def _scale(
 
 
 def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
-    """Returns "line: problem" for a timestamp that is wrong in every unit, or "" if none is."""
+    """Looks for a timestamp that is implausible whichever time unit the file uses. Returns an error
+    message that starts with the line number, or "" if there is none.
+    """
     if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
         return (
             f"{timed[0].line}: the time looks like a date without separators; "
@@ -141,7 +147,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # Values that span a year or more are probably relative times in a smaller unit.
+        # If the trace would last a year or more, its values are probably not Unix times at all.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line
