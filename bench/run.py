@@ -203,8 +203,10 @@ def main(words: list[str]) -> None:
     figures, *other = measure(name, words, packages)
     if other:
         figures |= tables.compared(figures, other[0])
+    # The results are committed, so they name no folder of the machine that measured them.
+    shown = [Path(word).name if word.startswith("/") else word for word in words]
     results = {
-        "command": shlex.join(["python", "bench/run.py", name, *words]),
+        "command": shlex.join(["python", "bench/run.py", name, *shown]),
         "machine": f"{os.cpu_count()} cores, {platform.platform()}, load average {load:.1f}",
         "tables": figures,
     }
