@@ -42,7 +42,7 @@ AdminClient::AdminClient(std::vector<Address> addresses, const Token& token, Nan
   options.part_bytes = 1;
   options.path = PathKind::kTcp;
   options.timeout = options.locate = timeout;
-  // With the `wait` option set, the handshake could take longer than `timeout`.
+  // Do not wait for the server to come up, because that could take longer than `timeout`.
   options.wait = false;
   Failure failure;
   session_ = NodeSession::connect(options, std::make_shared<MaintenanceThread>(), &failure);

@@ -69,9 +69,8 @@ size_t AllNodes::unpin(KeySpan keys) {
   return ended.count;
 }
 
-// In the result, a key counts once, however many nodes hold it. Nodes older than wire version 4 do
-// not say which keys they changed, so their counts are added up and then capped at the number of
-// requested keys that the master's index has.
+// Applies the operation on every node, and counts the distinct keys that it changed. The count is
+// an estimate if a node is older than wire version 4, because such a node reports only a total.
 Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys) {
   std::unordered_set<BlockKey, HashKey> indexed;
   const bool any_older = std::ranges::any_of(
@@ -108,8 +107,9 @@ Removed AllNodes::apply(Removal::Kind kind, KeyOperation operation, KeySpan keys
   return removed;
 }
 
-// The master chooses the next namespace version, so that all nodes agree on it. If a node already
-// has a newer version, as can happen after a master restart, the master is asked again.
+// Clears the namespace by raising its version. The master chooses the new version, so that all
+// nodes agree on it. A restarted master may choose a version that is too low, in which case the
+// clear is retried.
 uint32_t AllNodes::clear() {
   wire::Cleared next;
   std::mutex mutex;
@@ -191,7 +191,8 @@ uint64_t AllNodes::run(Removal::Kind kind, KeySpan keys, const char* consequence
   }
 }
 
-// Calls the nodes in parallel. Waits for an unconnected node at most until the deadline `until`.
+// Calls the nodes in parallel. If a node is not connected, keeps trying to connect up to the given
+// deadline.
 std::vector<Answer> AllNodes::call_each(const ClusterMap::Members& members, Nanos until,
                                         bool waits_for_suspects, const Call& call) {
   std::vector<Answer> answers(members.size());
@@ -238,8 +239,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Looks up an upsert's keys. If none is stored, the location cache records them as missing, so that
-// the put that follows need not ask the master again.
+// Asks the master whether an upsert's keys are stored. If none is, that answer is cached, which
+// saves a lookup when the new values are put.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {
@@ -281,7 +282,7 @@ bool AllNodes::raise_counter(uint64_t list) {
 
 std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reached) {
   const ClusterMap::Members members = map_.members();
-  // Drop cached "not stored" entries, so that a later put checks for an existing value.
+  // The keys may be stored by now, so drop the cache entries that list them as missing.
   for (const BlockKey& key : keys) {
     if (map_.cached(key) == ClusterMap::kNobody) map_.remember(key, ClusterMap::kUnknown);
   }

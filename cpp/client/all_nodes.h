@@ -26,21 +26,21 @@ class AllNodes {
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Raises the upsert counter on all nodes, so that a node that is offline now can later detect
-  // that it missed upserts. Does nothing and returns false if the node list has changed since
-  // version `list`.
+  // Raises the upsert counter on all online nodes. When an offline node returns, its outdated
+  // counter shows that it missed upserts. Returns false without raising the counter if `list` is
+  // not the current version of the node list.
   bool raise_counter(uint64_t list);
-  // Returns for each key whether two nodes may hold different bytes. To be safe, all keys count as
-  // conflicting if the nodes that answer are not exactly the expected ones. `reached` identifies
-  // the expected nodes (see Removed::reached); by default, all nodes are expected.
+  // Returns for each key whether two nodes may hold different bytes. If the set of nodes has
+  // changed or a node does not answer, every key counts as conflicting. `reached` is a fingerprint
+  // of the expected nodes (Removed::reached); the default is all nodes.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
   using MemberPtr = ClusterMap::MemberPtr;
   using Call = std::function<Removal::Answer(NodeClient&)>;
   Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
-  // Applies a block removal, unpin or clear across the cluster. Returns a fingerprint of the nodes
-  // that applied it: the sum of their epochs (random per-process ids).
+  // Applies a block removal, unpin or clear across the cluster. Returns a fingerprint of the set of
+  // nodes that applied it.
   uint64_t run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
   std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
                                          bool waits_for_suspects, const Call& call);

@@ -26,9 +26,8 @@ Status wait_for_streams(const DeviceUse& gpu, const CallLimits& limits, bool* wa
   return Status::kOk;
 }
 
-// Attaches a GpuCall to the blocks and runs the `move` callback. Returns kOk, or the reason why
-// nothing was moved. A save waits for the engine's CUDA streams before it reserves pool memory, so
-// that the memory is not tied up during the wait.
+// Sets up a GPU transfer and runs the `move` callback. Returns kOk, or the reason why nothing was
+// moved.
 Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const DeviceUse& gpu,
                    GpuFlow flow, const CallLimits& limits, std::string* error,
                    const std::function<void(const Memories&)>& move) {
@@ -39,6 +38,8 @@ Status call_on_gpu(Endpoint& transport, std::vector<BlockMemory> blocks, const D
   call.set_engine_wait(
       [&](bool* waited, std::string* why) { return wait_for_streams(gpu, limits, waited, why); });
   for (BlockMemory& block : blocks) block.set_gpu(&call);
+  // A save waits for the engine's CUDA streams first, so that it holds no pool memory while
+  // waiting.
   if (flow == GpuFlow::kToGpu || call.await_engine()) move(blocks);
   *error = call.error();
   return call.gave_up();

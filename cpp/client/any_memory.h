@@ -1,9 +1,7 @@
 // The Python bindings call these functions to put and get blocks in host or GPU memory.
 //
-// GPU blocks are tagged with their GpuCall and passed to the transport in one call; each node's
-// data path decides how to move them. A save first waits for the engine's CUDA streams. A load
-// starts fetching at once, and waits only before its first copy to the GPU. Host blocks are passed
-// on unchanged, and are split into chunks only if the call has an idle timeout.
+// GPU copies must wait for the engine's CUDA streams. A save waits before it starts. A load starts
+// fetching at once, and waits only before its first copy to the GPU.
 // Threads: any thread may call these functions.
 #pragma once
 

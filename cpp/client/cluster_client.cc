@@ -63,9 +63,9 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// Merges the watch results of this host's nodes. A node that is unreachable or older than wire
-// version 3 is treated as empty. If the set of answering nodes has changed, the result's `resync`
-// flag tells the caller to query all its keys again.
+// Merges the watch results of this host's nodes, skipping nodes that are unreachable or too old. If
+// a node has appeared or disappeared, the result's `resync` flag tells the caller to query all its
+// keys again.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -168,7 +168,8 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  // Even if the caller's deadline is near, allow the requests as much time as a prefix match gets.
+  // Give the requests a minimum timeout, so that they are sent even if the caller's deadline is
+  // near.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});

@@ -44,8 +44,8 @@ class ClusterClient final : public Transport {
   void use_gpu(const Device& device) override;
   std::string gpu_path() override;
   std::vector<PathReport> paths() override;
-  // The next two methods store their setting in this client's session with the master. The sessions
-  // with the nodes copy it from there.
+  // The next two settings are stored in the session with the master, and the sessions with the
+  // nodes inherit them.
   void begin_handovers() override { map_.master().hands_over.store(true); }
   void evict_by_lru(uint16_t before_wire) override { map_.master().evict_by_lru(before_wire); }
   void set_block_tokens(uint32_t tokens) override { map_.master().block_tokens.store(tokens); }
@@ -137,7 +137,7 @@ class ClusterClient final : public Transport {
   ClusterMatcher matcher_{map_};
   ClusterReader reader_{map_};
   Loans loans_;
-  // watched_ is a fingerprint (the sum of the epochs) of the nodes that answered the last watch().
+  // watched_ is a fingerprint of the set of nodes that answered the last watch() call.
   std::atomic<uint64_t> watched_{0};
   std::atomic<bool> ended_{false};
   std::atomic<const Device*> gpu_{nullptr};

@@ -36,14 +36,14 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
   return blocks;
 }
 
-// Returns how long to wait for the master when locating blocks. The wait is short if the client
-// could ask the nodes directly instead, and longer if the master's last reply was slow. Returns
-// nullopt if the master is down or too slow for this call.
+// Returns the deadline for a lookup on the master. The deadline normally leaves time to ask the
+// nodes directly if the master does not answer. Returns nullopt if the master is down or too slow
+// for this call.
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
-  // If no nodes are known, only the master can answer, so wait for it for the whole timeout. A
-  // prefix match blocks the scheduler, however, so it never waits for an unresponsive master.
+  // With no known nodes to fall back on, give the master the whole timeout. The exception is a
+  // prefix match, which must not block the scheduler on an unresponsive master.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
@@ -51,9 +51,8 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   return turn;
 }
 
-// If the master is slow, the nodes are asked directly. Their answers can miss a stored block,
-// because this client may not know every node and asks only a limited number. After such a miss,
-// the master is therefore asked again.
+// Asking the nodes directly can overlook a stored block, because not every node is asked. Such a
+// miss is therefore double-checked with the master.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
   Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
@@ -80,7 +79,8 @@ bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
          std::ranges::none_of(located->runs, is_held);
 }
 
-// Corrects the master's hit statistics when some matched blocks are on unreachable nodes.
+// The master has counted hits on nodes that this client cannot reach. Report those blocks as
+// unread, to correct the hit statistics.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;
   wire::ClientCounters client_counters;
@@ -93,13 +93,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Extend the deadline if necessary, so that there is time to connect to nodes. This call may have
-  // spent its whole timeout unmapping the shared memory of a dead node.
+  // Allow a minimum time for connecting to nodes. The caller's timeout may already be used up, for
+  // example by slowly unmapping a dead node's memory.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // Some nodes have not reported to this master yet, and may hold blocks that its index lacks.
-    // Ask the master again, this time also about the keys after the first miss.
+    // The master stopped at its first miss, but that block may be on a node that has not reported
+    // to it yet. Repeat the lookup without stopping at misses.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -115,8 +115,8 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   return answer;
 }
 
-// If the reply names a node that this client cannot reach, the request is repeated without that
-// node.
+// If the match relies on a node that this client cannot reach, the master is asked to match again
+// without that node's blocks.
 std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGroups& question,
                                                              uint16_t rank,
                                                              std::span<const BlockKey> prefix) {
@@ -207,8 +207,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // A map_version of 0 makes the master send its full node list. A membership request needs the
-  // nodes' disk ids, and masters older than wire version 4 send those only in the full list.
+  // Masters older than wire version 4 send the nodes' disk ids only with the full node list. A
+  // membership request needs those ids, so it asks for the full list by sending map_version 0.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
@@ -222,12 +222,12 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
-  // Set settled_ only after updating the node list. Otherwise another thread could take the old,
-  // empty list as final.
+  // Set settled_ only after updating the node list. Otherwise another thread could conclude that
+  // the cluster has no nodes.
   settled_.store(located.settled);
   has_map_.store(true);
-  // A request without keys is cheap for the master, so a fast reply must not erase the record that
-  // its lookups were slow.
+  // A request without keys is fast even on a busy master, so limit how far it can lower the
+  // estimated lookup latency.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -307,7 +307,8 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
                      one->suspect.load() || load.draining || out_of_reach, load,
                      one->puts.avoided(now)});
   }
-  // If any node has enough free space for the whole put, nodes with too little are treated as full.
+  // Avoid splitting the put: if some node has room for all of it, treat the nodes that do not as
+  // full.
   const auto fits = [&](const Candidate& node) {
     return !node.suspect && !node.slow && node.load.free_bytes / 9 * 8 >= bytes;
   };
@@ -348,9 +349,8 @@ uint32_t ClusterMap::cached(const BlockKey& key) const {
                                                      : kUnknown;
 }
 
-// Chooses the node to read each block from, and records it in the location cache, along with the
-// first missing block. A long range of blocks is read from several equally near replicas in
-// parallel, unless shared memory is available.
+// Chooses the node to read each block from, and caches that choice. A large read over the network
+// is split among several equally near replicas.
 void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>& runs) {
   expire();
   size_t at = 0;
@@ -361,8 +361,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Use a single replica if any of the nodes has wire version 1. Such a node cannot take part in
-    // a lease ticket that covers several nodes.
+    // Do not split the read if a node uses wire version 1, which cannot hand a multi-node lease
+    // over to another process.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

@@ -101,8 +101,8 @@ std::string ClusterMap::why_unknown() const {
               : master_->last_error());
 }
 
-// The list says which nodes keep their blocks across restarts. A master older than wire version 4
-// reveals that only on request, so if it has not answered, every node is assumed to keep them.
+// If it is unknown whether a node keeps its blocks across restarts, the list assumes that it does.
+// This happens when a master older than wire version 4 has not answered.
 MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
@@ -180,12 +180,12 @@ ClusterMap::MemberPtr ClusterMap::member(uint32_t number) const {
   return at == members_.end() || number == kUnknown || number == kNobody ? nullptr : *at;
 }
 
-// Nodes are identified by epoch (a random per-process id), because a restarted master renumbers
-// them. A node stays in the client's list even if it has not yet reconnected to a new master.
+// Updates the node list from the master's reply. Nodes are matched by their random id (epoch),
+// because node numbers change when the master restarts.
 void ClusterMap::update_members(const wire::Located& located, uint64_t asked_version) {
   const uint64_t master = master_->epoch();
-  // This variable outlives the lock, so that sessions with dropped nodes are closed after
-  // unlocking.
+  // Declare `replaced` before the lock, so that its destructor closes the dropped nodes' sessions
+  // after the lock is released.
   Members replaced;
   const std::lock_guard lock(mutex_);
   const bool changed =
@@ -220,8 +220,9 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // Keep nodes that a new master does not list, since they may still reconnect to it. That is
-    // unnecessary if the master stores the membership durably, because its list is then complete.
+    // After a master failover, keep the nodes that the new master does not list, since they may
+    // still reconnect. Drop them if the master persists its node list, which is then already
+    // complete.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -259,8 +260,8 @@ ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
   return member;
 }
 
-// Returns the nodes that this client knows but that have not yet reported to the current master.
-// The client forgets these nodes once none of them answers, or after timing.cluster.master_doubt.
+// Returns the nodes that have not yet reconnected after a master failover. They are dropped from
+// the node list after a timeout, or once none of them answers.
 ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
@@ -334,8 +335,7 @@ std::string ClusterMap::last_error(Member& member) {
   return member.client == nullptr ? "" : member.client->session().last_error();
 }
 
-// Returns whether nothing listens at the node's address, which means that its process has ended. A
-// new process at that address would count as a different node.
+// Returns whether the node refuses connections, which means that its process has ended.
 bool ClusterMap::is_dead(Member& member) {
   const std::lock_guard lock(member.mutex);
   return member.client != nullptr &&

@@ -3,8 +3,8 @@
 // A block is located as follows:
 //   1. The location cache names the node where the block was last seen. A stale entry only costs a
 //      miss on that node. All entries expire every second, so that new replicas are found.
-//   2. Otherwise the master is asked. It gets a limited time budget (its "turn"), or the caller's
-//      whole timeout if no node is known yet.
+//   2. On a cache miss, the client asks the master. The timeout for that request is called the
+//      master's "turn".
 //   3. If the master does not answer in time, the nodes are asked directly, and the maintenance
 //      thread refreshes the map.
 //
@@ -39,8 +39,8 @@ class ClusterMap {
     wire::Route route{};
     uint64_t host = 0;
     std::atomic<bool> suspect{false};  // A suspect node is unresponsive or draining.
-    // `keeps` means that the node's blocks may survive a restart. `fenced` means that the node may
-    // have missed block removals, and must not be read.
+    // `keeps` is true if the node's blocks may survive a restart. `fenced` is true if the node must
+    // not be read, because it may still hold blocks that a user has removed.
     std::atomic<bool> keeps{false}, fenced{false};
     std::atomic<uint32_t> busy{0};  // `busy` counts this client's running calls to the node.
     Speed puts, gets;
@@ -48,7 +48,8 @@ class ClusterMap {
     std::mutex mutex;
     // The client is created on first use. `mutex` guards the pointer.
     std::shared_ptr<NodeClient> client;
-    // The node is not reported as unreachable again before this time. `mutex` guards the field.
+    // complains_at is the earliest time at which to report this node as unreachable again. `mutex`
+    // guards the field.
     Nanos complains_at = 0;
     // listed_by identifies the last master that listed this node. ClusterMap::mutex_ guards it.
     uint64_t listed_by = 0;
@@ -66,8 +67,8 @@ class ClusterMap {
     ~Busy() { member.busy.fetch_sub(1); }
     Member& member;
   };
-  // timed() runs `call`, which transfers about `bytes`, and records the node's speed. `call`
-  // returns the number of bytes moved, or 0 if its duration should be ignored.
+  // timed() measures a node's speed by running the `call` callback, which transfers about `bytes`
+  // bytes. The callback returns the actual byte count, or 0 to discard the measurement.
   using Direction = Speed Member::*;
   void timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
              const std::function<uint64_t()>& call);
@@ -79,7 +80,7 @@ class ClusterMap {
     Members holders;
     Members on_disk;    // These nodes have the blocks only on SSD.
     Members readers{};  // Each of these nodes serves an equal share of the read.
-    Members late{};     // These nodes may hold the blocks too, but have just timed out.
+    Members late{};     // `late` lists nodes that may hold the blocks but have just timed out.
 
     size_t blocks_per_reader() const {
       return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;
@@ -122,8 +123,8 @@ class ClusterMap {
   MemberList member_list(const std::optional<wire::Located>& member_records,
                          Members* members) const;
   bool has_map() const { return has_map_.load(); }  // Returns whether a master has ever answered.
-  // Returns whether the node list is usable. An empty list is trusted only after the nodes have had
-  // time to join the master.
+  // Returns whether the node list is usable. An empty list from a newly started master is not,
+  // because nodes may still be joining.
   bool known() const { return settled() || size() > 0; }
   bool await_known(const Deadline& wait);
   // Waits until the node list is known, and throws system_error if that fails.
@@ -131,13 +132,13 @@ class ClusterMap {
   std::string why_unknown() const;  // REQUIRES: known() is false.
   // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // Fetches the nodes' memory usage from the master if the cached figures are over a second old. It
-  // also fetches them if no node seems able to store `bytes` without evicting blocks that the
-  // adaptive policy wants to keep.
+  // Refreshes the nodes' memory usage from the master. Does nothing if the cached figures are under
+  // a second old and show a node with room for `bytes`.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   // Returns whether the master's index is complete, that is, all nodes have reported.
   bool settled() const { return settled_.load(); }
-  // Returns null if the node does not answer, or if connecting would begin after `until`.
+  // Returns the node's client, or null if the node does not answer. No new connection is started
+  // after the given deadline.
   std::shared_ptr<NodeClient> client_of(Member& member, Nanos until = kNever);
   static std::string last_error(Member& member);  // Returns why the node does not answer, if known.
   static bool is_dead(Member& member);
@@ -154,20 +155,21 @@ class ClusterMap {
   };
   using Counted = std::optional<Match>;
   // Finds the nodes that hold each key. If the `run` flag is set, the search stops at the first
-  // missing block. The `counted` argument marks the call as a prefix match, which the master uses
-  // for its hit statistics and adaptive eviction policy.
+  // missing block. Pass `counted` for a prefix match, so that the master records it for hit
+  // statistics and adaptive eviction.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
-  // Returns true only if the master is certain that no node holds the block. Only the master is
-  // contacted, so this method is safe to call while waiting for a node's reply.
+  // Returns true only if the master is certain that no node holds the block. It uses no connection
+  // to a node, so it may be called in the middle of a request to one.
   bool is_new(const BlockKey& key, const Deadline& wait);
-  // locate_groups() matches all KV groups in one request to the master. It returns nullopt if the
-  // caller must fall back to per-key calls. If the request counts in the hit statistics, `runs`
-  // says which nodes hold the first KV group's blocks for the given tensor-parallel rank.
   struct Grouped {
+    // `runs` has the locations of the first KV group's blocks for the requested rank. It is filled
+    // only for matches that count in the hit statistics.
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };
+  // Matches all KV groups in one request to the master. Returns nullopt if the caller must fall
+  // back to per-key lookups.
   std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
                                        std::span<const BlockKey> prefix);
   // Locates every key. If the master is slow, the nodes are asked directly. If blocks are still
@@ -209,8 +211,9 @@ class ClusterMap {
   std::optional<Deadline> turn_within(const Deadline& wait) const;
   struct Answer {
     std::vector<Run> runs;
-    bool by_nodes = false;    // If set, the master did not answer and the nodes were asked.
-    size_t counted_hits = 0;  // The master added this many hits to its statistics.
+    bool by_nodes = false;  // If set, the master did not answer and the nodes were asked.
+    // counted_hits is the number of hits that the master recorded for this lookup.
+    size_t counted_hits = 0;
   };
   Answer locate_by(std::span<const BlockKey> keys, bool run, const Deadline& wait, Counted counted,
                    const std::optional<Deadline>& first_turn);
@@ -229,7 +232,8 @@ class ClusterMap {
   const std::shared_ptr<Copier> copier_;
   const uint64_t host_ = host_id(machine_name());
   std::atomic<bool> has_map_{false}, settled_{false};
-  std::atomic<Nanos> round_trip_{0};  // The master's last answer took this long.
+  // round_trip_ is the estimated latency of a lookup on the master.
+  std::atomic<Nanos> round_trip_{0};
   std::atomic<bool> fetch_wanted_{false};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
@@ -237,14 +241,14 @@ class ClusterMap {
   // time.
   std::atomic<Nanos> no_room_until_{0};
   std::atomic<Nanos> cut_off_until_{0};
-  // Until this time the client stays with its master, even if another master sees more nodes.
+  // To avoid flapping, the client does not switch to a better-connected master before this time.
   std::atomic<Nanos> stays_until_{0};
   // Changing the generation invalidates the whole location cache.
   std::atomic<uint64_t> generation_{0};
   mutable std::mutex mutex_;
   // mutex_ guards the members below, except for the atomic location cache.
   Members members_;
-  Members unheard_;  // The current master has not yet heard from these nodes.
+  Members unheard_;  // unheard_ lists the nodes that have not reconnected since a master failover.
   uint64_t master_epoch_ = 0;
   // These three fields are copied from the master's reply whenever members_ is replaced.
   uint64_t member_records_ = 0;

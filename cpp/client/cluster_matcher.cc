@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Builds a match result from the block locations of one tensor-parallel rank. The match is capped
-// at `held_max`, the number of leading blocks that are stored for every rank.
+// Builds a match result from one rank's block locations. A hit needs all tensor-parallel ranks, so
+// the match is capped at `held_max`, the prefix length that every rank has.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -39,8 +39,8 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
       return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
   }
-  // Fall back to one request per tensor-parallel rank. Only the last request counts in the hit
-  // statistics, because only then is it known how many blocks the other ranks have.
+  // Fall back to one request per tensor-parallel rank. The match length is known only at the last
+  // request, so only that one counts in the hit statistics.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;
@@ -61,8 +61,8 @@ std::optional<wire::GroupsMatched> ClusterMatcher::match_groups(const wire::Matc
   return wire::GroupsMatched{std::move(found->writers), on_disk};
 }
 
-// The nodes are asked to confirm their blocks, because the master's index may be stale and does not
-// separate namespaces.
+// Each block is confirmed with its node, because the master's index entry may be stale or belong to
+// another namespace.
 wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
   map_.require_known(map_.master().default_wait(), "nothing can be explained");
   size_t blocks = keys.size(), on_disk = 0;
@@ -82,7 +82,7 @@ wire::Explained ClusterMatcher::explain(Keys keys, uint16_t ranks) {
           most = std::max(most, static_cast<size_t>(std::ranges::find(here, false) - here.begin()));
           lacks = most < run.blocks;
         } catch (const std::system_error&) {
-          // Skip the node. The master is asked below why the match ended, and reports the outage.
+          // Skip the unreachable node. The master's explanation, fetched below, reports the outage.
           continue;
         }
       }

@@ -11,15 +11,14 @@ namespace {
 
 // Smaller reads are not worth extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// A lease that spans nodes consists of pieces, each on one node and with its own ticket (an id that
-// lets another process use the lease). A ticket's low 16 bits hold the index of its piece, and the
-// next 16 bits hold the index of the last piece.
+// A ticket is an id that lets another process use a lease. A lease that spans several nodes has one
+// ticket for each piece. Bits 0-15 of a ticket hold the piece's index, and bits 16-31 hold the
+// number of pieces minus one.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
-// Returns how many bytes of a read to count when measuring the node's speed. After a timeout, all
-// requested bytes count. If the read had to wait for the engine's GPU work, the result is 0, so
-// that the node is not blamed for the delay.
+// Returns the byte count to use for measuring the node's read speed. Returns 0 (no measurement) if
+// the read waited for the engine's GPU work, since that delay is not the node's fault.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
   if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
@@ -29,11 +28,11 @@ uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
 // ClusterLeases combines the leases that one lookup has taken on several nodes.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
-    // `member` is null if the leases were obtained by redeeming a ticket instead of by a lookup.
+    // `member` is null if the leases were handed over by another process.
     ClusterMap::MemberPtr member;
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
-    size_t first = 0;  // The piece starts at this index of the combined batch.
+    size_t first = 0;  // `first` is the index of this piece's first block within the whole lookup.
     // Views of blocks on another host point into these local copies.
     std::vector<std::vector<uint8_t>> fetched{};
   };
@@ -44,13 +43,13 @@ struct ClusterLeases : LeaseBatch {
     bytes += leases->bytes;
   }
   std::vector<Piece> pieces;
-  // `keys` is empty if the leases were obtained by redeeming a ticket instead of by a lookup.
+  // `keys` is empty if the leases were handed over by another process.
   std::vector<BlockKey> keys;
 };
 using LeasePiece = ClusterLeases::Piece;
 
-// An empty batch may not be a ClusterLeases, so it must not be downcast. Until the first handshake
-// shows that the server is a master, lookups go to a NodeClient, which returns its own batch type.
+// Do not downcast an empty batch. It may come from a NodeClient, which handles lookups until the
+// client has connected to the cluster.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
@@ -141,9 +140,9 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // If a block's location is unknown but the blocks on both sides are on one node, guess that node.
-  // Waiting for the master's answer is risky: promoting the neighbouring blocks from SSD could
-  // evict this block in the meantime.
+  // If a block's location is not cached but both its neighbours are on one node, read it from there
+  // in the same request. By the time of a second request, loading the neighbours from SSD could
+  // have evicted the block.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -198,7 +197,7 @@ ClusterReader::Sources ClusterReader::sources_from_master(Keys keys,
 std::shared_ptr<LeaseBatch> ClusterReader::lookup(Keys keys, size_t skip) {
   map_.expire();
   auto leases = std::make_shared<ClusterLeases>();
-  Members failed;  // These nodes failed to lease the next block.
+  Members failed;  // `failed` lists the nodes already tried for the current block.
   bool from_cache = true;
   for (Keys left = keys.subspan(skip); !left.empty();) {
     const auto [holder, count] = from_cache ? cached_holder(left) : located_holder(left, failed);
@@ -309,8 +308,9 @@ bool ClusterReader::has_local_node() {
   });
 }
 
-// Zero-copy views need shared memory. A client with a node on its own host expects views to work
-// wherever the blocks were placed, so blocks on other hosts are copied into this process.
+// Zero-copy views need shared memory, so blocks on other hosts are copied into this process
+// instead. This fallback applies only to clients with a local node, which expect views to work for
+// every block.
 bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {

@@ -45,8 +45,8 @@ struct ClusterGrants : GrantBatch {
   std::vector<size_t> granted;
 };
 
-// Merges one node's result into the put's outcome. A block's status comes from its first replica;
-// further replicas affect only the `visible` flag.
+// Merges one node's result into the put's outcome. Only the write of a block's first replica
+// determines the block's status.
 void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
@@ -97,16 +97,16 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // The put wrongly guessed that its blocks were not stored yet, so stop guessing for a while. A
-    // wrong guess is costly for a long prompt, whose prefix keys must be sent to the nodes again.
+    // The put optimistically assumed that its blocks were new, and was wrong. Disable that shortcut
+    // for a while, because each wrong guess forces a long prompt's keys to be resent.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
 }
 
-// Guesses whether the put's blocks are not stored yet. If so, the put reserves slots on a node
-// while it checks the guess with the master, which saves a round trip. After a wrong guess, the
-// reservation may have evicted blocks for nothing, so only small puts guess.
+// Returns whether the put should optimistically assume that its blocks are new. It can then reserve
+// slots without waiting for the master's existence check. Only small puts do so, because a wrong
+// guess may evict blocks needlessly.
 bool ClusterWriter::expects_new(const PutRequest& request) {
   constexpr uint64_t kBytesMax = uint64_t{64} << 20, kPoolShare = 64;
   if (!request.chain || request.lengths.empty() || puts_until_guess_.load() > 0) return false;
@@ -121,8 +121,8 @@ bool ClusterWriter::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// Chooses nodes for the new blocks and sends them there. If `in_parts` is set, as it is for
-// reserve(), all blocks go to a single node and no further replicas are written.
+// Chooses nodes for the new blocks and sends them there. reserve() sets `in_parts`, which restricts
+// the put to a single node.
 PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
@@ -147,8 +147,8 @@ PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const 
   return std::move(put.outcome);
 }
 
-// Tries one node after another until every block has enough replicas. Returns false if the put
-// assumed that the blocks were new and the master did not confirm it.
+// Tries one node after another until every block has enough replicas. Returns false if the
+// request's `confirm` callback cancels the put.
 bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   const PutRequest& request = put.request;
   PutOutcome& outcome = put.outcome;
@@ -178,8 +178,8 @@ bool ClusterWriter::store_new(Put& put, std::vector<size_t> items) {
   return true;
 }
 
-// Sends one node as many of the step's blocks as it may take. Returns nullopt if the node does not
-// answer, or is already nearly filled by this prompt's blocks.
+// Sends blocks to one node. Returns nullopt if the node does not answer, or if this prompt already
+// takes up most of its pool.
 std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::Step& step,
                                                   const MemberPtr& member) {
   const auto client = map_.client_of(*member);
@@ -221,9 +221,8 @@ void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallL
                             "stat lists the nodes' addresses");
 }
 
-// Finds the blocks that must be written. For a prompt's consecutive blocks, that is everything from
-// the first missing block on. Blocks that are already stored are marked as used, and the desired
-// replica count is sent to their nodes.
+// Finds the blocks that must be written. For a prompt, that is everything from the first missing
+// block on. Blocks that are already stored are marked as recently used.
 ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& request,
                                                              LongPrefix* prefix,
                                                              const CallLimits& limits) {
@@ -267,9 +266,9 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// Asks the master to create the missing replicas now. This only speeds things up, since the master
-// would notice them later anyway. A client with a tenant token may not send the request, because
-// the master's index also contains other tenants' keys.
+// Asks the master to create the missing replicas now rather than at its next check. Clients with a
+// tenant token skip this request: they are not allowed to send it, since it could name other
+// tenants' keys.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
@@ -295,9 +294,8 @@ std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
   }
 }
 
-// Returns the nodes to try for a block. A draining node is included only if the request names it or
-// no other node is healthy. A few blocks appended to a long prompt preferably go where the previous
-// put went, because every later put must send a message to each node that holds part of the prompt.
+// Returns the nodes to try for a block, best first. A draining node is included only if the request
+// names it or no other node is healthy.
 ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t item,
                                               const LongPrefix* prefix, const CallLimits& limits) {
   const Deadline wait = map_.wait_of(limits);
@@ -312,6 +310,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   };
   if (!order.empty() && !order.front()->suspect.load() && !drains(order.front()))
     std::erase_if(order, drains);
+  // Send a small append to the same node as the prompt's previous put. Spreading a prompt is
+  // costly, because every later put must contact each node that holds part of it.
   if (prefix != nullptr && lengths.size() < kLongChainBlocks) {
     std::ranges::stable_partition(order, [&](const MemberPtr& member) {
       return prefix->at(member).took_last_put && !member->suspect.load() && !member->puts.slow();
@@ -322,9 +322,9 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many of the blocks a node should get. One prompt must not fill a node completely. The
-// node would evict the last blocks that it received, and the gap would make the rest of the prompt,
-// stored on the next node, useless.
+// Returns how many of the blocks to send to this node, so that one prompt fills at most 7/8 of its
+// pool. A full node would evict some of the prompt's blocks, and a prefix match would stop at that
+// gap.
 size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));
@@ -351,7 +351,8 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
     grants->home = client.shared_from_this();
     grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
-    // The put stays with the first node that answers, even if it must wait for space there.
+    // Report success even if this node has no space yet, so that the put waits here instead of
+    // moving to another node.
     PutOutcome here = PutOutcome::all(
         items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
     here.parent_held = grants->at_home->parent_held;

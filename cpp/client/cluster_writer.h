@@ -1,6 +1,6 @@
-// ClusterWriter puts blocks into a cluster. It checks which blocks are new, and PutPlacement
-// chooses nodes for them. If a stored block has too few replicas, the nodes copy it among
-// themselves, so that all replicas have the first writer's bytes.
+// ClusterWriter puts blocks into a cluster. It writes only new blocks, to the nodes that
+// PutPlacement chooses. Missing replicas of existing blocks are copied between nodes instead, so
+// that all replicas have identical bytes.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -37,7 +37,7 @@ class ClusterWriter {
   using LongPrefix = LongPrefixes<ClusterMap>::LongPrefix;
   // An ExistenceCheck records which of a put's blocks the cluster already stores.
   struct ExistenceCheck {
-    std::vector<size_t> fresh;  // The blocks at these indices are new and must be written.
+    std::vector<size_t> fresh;  // `fresh` has the indices of the new blocks, which must be written.
     std::vector<BlockKey> under_replicated_keys;
     // `replicas` is the lowest replica count among the stored blocks, capped at the desired count.
     uint32_t replicas = 0;
@@ -73,8 +73,8 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // A put guesses that its blocks are not stored yet only after that was true for this many earlier
-  // puts. Racing threads may miscount, which merely changes when the guessing starts.
+  // After this many puts in a row of only new blocks, a put optimistically assumes that its blocks
+  // are new. Races on the counter are harmless, since it is only a heuristic.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;

@@ -26,8 +26,8 @@ bool Exchange::fail_over() {
     send(message);
     receive(&severed_);
   }
-  // A refusal here applies to the failover message. The caller's own request was not refused, so
-  // report a lost connection instead.
+  // The node refused the failover, not the caller's request, so report the error as a lost
+  // connection.
   if (io_ == Io::kRefused) io_ = Io::kLost;
   sent_ = sent;
   served_ = severed_.served >= last_request;

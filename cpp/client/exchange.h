@@ -10,15 +10,14 @@ namespace kvstore {
 // Threads: an Exchange belongs to one thread.
 class Exchange {
  public:
-  // Borrows a connection from the session, preferably on the given network path. If `check` is set,
-  // connections that the node has closed are skipped. A caller that retries on failure does not
-  // need the check.
+  // Borrows a connection from the session, preferably on the given network path. The `check` flag
+  // first verifies that the connection is still open; callers that retry anyway can turn it off.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
            std::optional<size_t> path = std::nullopt)
       : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
     if (connection_.paths != nullptr) began_ = monotonic_now();
     if (connection_) {
-      io_ = Io::kDone;  // take() may have left an error from its first try in io_.
+      io_ = Io::kDone;  // Clear any error left by a failed first attempt to connect.
     } else {
       fail();
     }
@@ -60,9 +59,8 @@ class Exchange {
   //   3. The node replies with the number of the last request that it received in full on A.
   //   4. If that is 6, the request is safe to resend. If it is 7, was_served() recovers the reply.
   bool fail_over();
-  // After a failover, recovers the reply to the interrupted request. Returns false if the caller
-  // should resend the request. If it returns true, either the reply is in `answer` or the exchange
-  // has failed.
+  // After a failover, recovers the reply to the interrupted request. Returns false if the request
+  // should be resent. Otherwise, check ok() before using `answer`.
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;
@@ -86,7 +84,7 @@ class Exchange {
 
   uint64_t payload_bytes() const { return connection_.link->payload_bytes(); }
   uint64_t incarnation() const { return incarnation_; }
-  bool sent() const { return sent_; }  // Returns whether any message was sent completely.
+  bool sent() const { return sent_; }  // Returns whether at least one message was sent in full.
   Io io() const { return io_; }
   bool ok() const { return io_ == Io::kDone; }
   // Marks the exchange as failed, for example after a malformed reply.
@@ -98,7 +96,7 @@ class Exchange {
   }
 
   Deadline wait;  // This deadline applies to all further steps, and the caller may change it.
-  // call() runs this callback between sending the request and receiving the reply.
+  // call() runs this callback while the request is in flight, before reading the reply.
   std::function<void()> meanwhile;
 
  private:

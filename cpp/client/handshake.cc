@@ -7,9 +7,8 @@
 
 namespace kvstore {
 
-// Tries the server's addresses in turn, giving each a share of the timeout. With several masters,
-// the most recently working one comes first. With a node, addresses that have worked before come
-// first, followed by its other addresses.
+// Tries the server's addresses in turn, giving each a share of the timeout. Addresses that have
+// worked before are tried first.
 Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failure* failure) {
   bool resolved = false;
   std::vector<Address> all = each_master(options_.masters, wait, &resolved);
@@ -81,15 +80,14 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   return {};
 }
 
-// Switches to the node's unix socket, which shared memory requires. The node's epoch (its random
-// id) is checked, since another node could own the socket. Returns false if the caller should retry
-// later rather than fall back to TCP: after a timeout, or if a node that shared memory before has
-// too many connections.
+// Switches to the node's unix socket, which shared memory requires. Returns false after a temporary
+// failure, such as a timeout, so that the caller retries instead of settling for TCP.
 bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous,
                                      const Deadline& wait, Failure* failure) const {
   Address near;
   near.path = opened->control->welcome().socket;
   Link::Wanted wanted = control_connection(near, previous, true);
+  // Verify the node's identity, since a different node could be listening on this socket path.
   wanted.only_epoch = opened->control->welcome().epoch;
   auto local = open_control(wanted, wait, failure);
   if (local == nullptr) {
@@ -125,8 +123,8 @@ Link::Wanted Handshaker::data_connection(const Address& address, const Id& sessi
   return wanted;
 }
 
-// Opens the control connection. Wire version 1 needs the namespace's secret salt, so newer versions
-// are tried first, and the salt is sent only if the server refuses them.
+// Opens the control connection. Wire version 1 reveals the namespace's secret salt to the server,
+// so it is used only if the server refuses all newer versions.
 std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadline& wait,
                                                Failure* failure) const {
   SaltedNamespace* const salted = options_.salted.get();

@@ -26,7 +26,7 @@ class Handshaker {
   struct Previous {
     Id session;
     uint64_t epoch = 0;           // The epoch is zero before the first handshake.
-    std::vector<Address> proven;  // These addresses of the node have worked before.
+    std::vector<Address> proven;  // `proven` lists the node's addresses that have worked before.
     Home home;
   };
   Handshake open(const Previous& previous, const Deadline& wait, Failure* failure);

@@ -36,7 +36,7 @@ class Health {
   const std::string& error() const { return error_; }  // Returns the last error message.
 
   void on_handshake() { *this = Health(server_, timeout_); }
-  // Records a failed handshake. With `backs_off`, the next attempt is delayed.
+  // Records a failed handshake. If `backs_off` is set, the next attempt is delayed exponentially.
   void on_failed_handshake(const Failure& failure, bool backs_off, Nanos now) {
     constexpr unsigned kDoublings = 7;  // The backoff grows to at most 1.28 s.
     if (backs_off)
@@ -46,7 +46,8 @@ class Health {
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
                                            : Cause::kLost;
     error_ = failure.text();
-    // Any failure but a timeout shows that the server is down, not just slow.
+    // Any failure other than a timeout means that the server is down, so stop treating it as merely
+    // slow.
     if (failure.io != Io::kTimedOut) on_answer();
   }
   // Records a timeout. Returns false if the server was already marked as unresponsive.
@@ -67,8 +68,8 @@ class Health {
  private:
   std::string server_;
   Nanos timeout_;
-  Cause cause_ = Cause::kNone;  // The cause says why the last handshake failed.
-  unsigned failures_ = 0;       // This many handshakes have failed in a row.
+  Cause cause_ = Cause::kNone;  // cause_ is the reason why the last handshake failed.
+  unsigned failures_ = 0;       // failures_ counts consecutive failed handshakes.
   Nanos next_try_ = 0, silent_since_ = 0, circuit_opens_at_ = 0;
   bool probed_ = false;
   std::string error_;

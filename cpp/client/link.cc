@@ -129,7 +129,8 @@ Io Link::send_payload(std::span<iovec> pieces, const Deadline& wait) {
   return noted(send_all(socket_.fd(), pieces, watched(wait, false)));
 }
 
-// Consumes the bytes that were read ahead with the header before it reads from the socket.
+// Part of the payload may already be in the read-ahead buffer, so drain that before reading the
+// socket.
 Io Link::receive_payload(std::span<iovec> pieces, const Deadline& wait) {
   while (!ahead_.empty() && !pieces.empty()) {
     const size_t bytes = std::min(ahead_.size(), pieces.front().iov_len);
@@ -178,16 +179,15 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
-// Returns whether the connection has stalled, that is, sent data gets no TCP acknowledgement. A
-// connection that only receives has nothing to be acknowledged, so it sends a ping when the
-// incoming data stops.
+// Returns whether the connection has stalled, meaning that sent data gets no TCP ACK. While waiting
+// for a reply, it sends pings so that there is data to ACK.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  // A ping also acknowledges replies. Leave out the last reply if it has a payload, which may not
-  // have fully arrived.
+  // A ping tells the node which replies have arrived. Do not confirm the latest reply if its
+  // payload may still be in transit.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
     ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.

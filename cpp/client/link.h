@@ -29,7 +29,7 @@ struct Failure {
   Io io = Io::kDone;
   bool nobody_listens = false;
   wire::Why why{};     // If the server refused the connection, this is its reason.
-  std::string peer{};  // The server's address is left empty if `detail` already includes it.
+  std::string peer{};  // `peer` is the server's address, or empty if `detail` includes it.
   std::string detail{};
   std::string text() const { return peer.empty() ? detail : peer + ": " + detail; }
   bool is_refusal(wire::Why kind) const { return io == Io::kRefused && why == kind; }
@@ -43,7 +43,7 @@ class Link final : StallWatch {
     wire::Hello hello;  // open() fills in the nonce.
     // If not zero, the connection fails with kRefused unless the server has this epoch.
     uint64_t only_epoch = 0;
-    // The connection fails if connecting or a TCP acknowledgement takes this long (see watch()).
+    // `stall` is the timeout for connecting and for each TCP acknowledgement.
     Nanos stall = 0;
     Via via{};
   };
@@ -64,8 +64,8 @@ class Link final : StallWatch {
   std::vector<Descriptor>& descriptors() { return descriptors_; }
   bool idle_and_alive() const { return kvstore::idle_and_alive(socket_.fd()); }
   const std::string& refusal() const { return refusal_; }
-  // Returns since when the server has been silent, or zero if no send or receive has timed out or
-  // been cancelled.
+  // After a timeout or cancellation, returns the time of the connection's last activity. Otherwise
+  // returns zero.
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
   // ---- connections to a node with several network paths
@@ -76,8 +76,8 @@ class Link final : StallWatch {
   // timeout. Zero disables the check.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
-  // Checks an idle connection. One call sends a ping, and a later call returns true if that ping is
-  // still unacknowledged.
+  // Checks an idle connection without blocking. The first call sends a ping, and a later call
+  // returns true if that ping is still unacknowledged.
   bool idle_and_stalled(Nanos stall);
   uint64_t said() const { return said_; }
   wire::Sever severing() const { return {welcome_.connection, heard_}; }
@@ -137,14 +137,15 @@ class Link final : StallWatch {
   Nanos moved_at_ = monotonic_now();
   std::string refusal_;
   wire::Why why_ = wire::Why::kProtocol;
-  uint64_t said_ = 0;   // This many requests have been sent.
-  uint64_t heard_ = 0;  // The last reply answered the request with this number.
+  uint64_t said_ = 0;   // said_ counts the requests sent.
+  uint64_t heard_ = 0;  // heard_ is the sequence number of the last request that was answered.
   uint32_t body_bytes_max_ = wire::kHelloBytesMax;
   wire::FrameHeader header_;
   std::vector<uint8_t> body_;
   // This read-ahead buffer lets one system call receive a short reply together with its header.
   std::array<uint8_t, 4096> buffer_;
-  std::span<uint8_t> ahead_;  // These bytes of buffer_ are received but not yet consumed.
+  // ahead_ is the part of buffer_ that has been received but not consumed.
+  std::span<uint8_t> ahead_;
   bool spin_paid_ = true;
   size_t path_ = 0;
   uint8_t path_number_ = wire::kNoPath;

@@ -2,15 +2,14 @@
 // node that holds part of it. Otherwise the prefix would be evicted first, and the new blocks would
 // be useless.
 //
-//   1. A put appends to a prefix of many blocks. The client locates the prefix once, and sends each
-//      node the keys that it holds, which the node remembers under an id
-//      (node/registered_prefixes.h).
+//   1. On the first append to a long prompt, the client sends the prefix's keys to their nodes.
+//      Each node caches the key list under an id (node/registered_prefixes.h).
 //   2. The next put that extends the prompt sends each node only that id.
 //   3. If a node no longer knows the id, or the cached locations have expired, the client repeats
 //      step 1.
 //
-// For a short prefix, or if any server is older than wire version 4, every put sends all the
-// prefix's keys instead of an id.
+// Prefix ids are used only for long prompts, and only if all servers have wire version 4. Otherwise
+// every put sends all the prefix's keys.
 // Threads: all methods are thread-safe. One put owns a LongPrefix from touch_long() to keep().
 #pragma once
 
@@ -33,8 +32,8 @@ class LongPrefixes {
   using MemberPtr = typename Map::MemberPtr;
   struct LongPrefix {
     struct Holder {
-      uint64_t id = 0;    // Later puts send the node this id instead of the keys of the prefix.
-      size_t blocks = 0;  // The node is known to hold this many blocks of the prefix.
+      uint64_t id = 0;    // `id` names the list of prefix keys that the node has cached.
+      size_t blocks = 0;  // `blocks` counts the prefix's blocks on this node.
       bool took_last_put = false;
     };
     // The pointers are weak, so that they do not keep a connection to a removed node open.
@@ -45,7 +44,7 @@ class LongPrefixes {
       const auto found = holders.find(member);
       return found == holders.end() ? Holder() : found->second;
     }
-    // Records how many of a put's blocks one node has stored, and the id of the extended prefix.
+    // Updates a node's block count and prefix id after a put to that node.
     void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
       const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
       if (held > 0 || holders.contains(member))
@@ -58,18 +57,18 @@ class LongPrefixes {
   // Marks the prefix that a put appends to as recently used. Does nothing and returns nullopt if
   // the prefix has fewer than kLongChainBlocks blocks.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Appends keys to the prefix that a node remembers for later puts, and marks them as used.
-  // Returns which of the keys the node holds.
+  // Appends keys to the node's cached key list for this prompt, and marks their blocks as used.
+  // Returns which of the blocks the node holds.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // Marks a prefix as used after a put, by sending all its keys to their nodes. The node at the
-  // address `except` is skipped, because the put itself has marked the blocks there.
+  // Marks a prefix as recently used by sending all its keys to their nodes. `except` is the address
+  // of the node that received the put, which has already marked its blocks.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  // The prefix cache consists of a current and an older map, each with at most this many entries.
+  // kPrefixesMax is the capacity of each of the prefix cache's two generations.
   static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
@@ -82,8 +81,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Makes the prefix's cached locations expire soon. Expiring them at once could cause a new lookup
-  // on every put.
+  // Shortens the TTL of cached block locations that may be wrong. They are not dropped at once,
+  // because every put would then repeat the lookup while a node is down.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -147,13 +146,13 @@ auto LongPrefixes<Map>::touch_long(const PutRequest& request,
   return register_prefix(request.keys.first(request.skip), limits);
 }
 
-// Sends the prefix's keys to the nodes that hold them, so that later puts can send just an id. The
-// node with the last block is tried first: it often has the whole prefix, which saves looking up
-// every key on the master.
+// Sends the prefix's keys to the nodes that hold them, so that later puts can send just an id.
 template <class Map>
 auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
   std::vector<size_t> left = depths_of(prefix);
+  // The node with the last block often holds the whole prefix. Trying it first can save looking up
+  // every key on the master.
   MemberPtr likely;
   if (map_.master().options().replicas == 1) {
     for (const auto& run : map_.locate(prefix.last(1), true, map_.wait_of(limits)))
@@ -210,8 +209,6 @@ void LongPrefixes<Map>::keep(LongPrefix prefix, const PutRequest& request) {
 
 // ---- unregistered prefixes ---------------------------------------------------------------------
 
-// Every replica must be marked as used. The location cache knows only one node per block, so with
-// replication the locations come from the master.
 template <class Map>
 void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
                                     const CallLimits& limits) {
@@ -220,6 +217,8 @@ void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
   for (size_t depth = 0; depth < prefix.size(); ++depth)
     cached[map_.cached(prefix[depth])].push_back(depth);
   Parts parts;
+  // With replication, ask the master for all replicas, because the location cache lists only one
+  // node per block.
   if (bool is_whole = true;
       cached.contains(Map::kUnknown) || map_.master().options().replicas > 1) {
     parts = locate_parts(prefix, depths_of(prefix), limits, &is_whole);

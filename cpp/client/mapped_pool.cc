@@ -92,7 +92,8 @@ std::shared_ptr<MappedPool> MappedPool::of(const Descriptor& data, const Descrip
   std::weak_ptr<MappedPool>& known = pools.by_files[{of_data.st_ino, of_headers.st_ino, bytes}];
   if (auto pool = known.lock()) return pool;
   const auto end = [owner = getpid()](MappedPool* unused) {
-    // A forked child does not inherit the mapping, and must not unmap whatever is at its addresses.
+    // Skip the unmapping in a forked child. It did not inherit the mapping, and may be using those
+    // addresses for something else.
     if (getpid() != owner) return;
     if (unused->pin.started()) return end_in_background(unused);
     delete unused;

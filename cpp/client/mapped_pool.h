@@ -2,9 +2,8 @@
 // tables are filled and memory is page-locked only once.
 //
 // Threads: any thread may use it.
-// Ownership: it owns two mappings, which forked children do not inherit, and the page locks.
-// Unlocking can take minutes, so a pool that a GPU has used is destroyed on its own thread. Only
-// process exit waits for that thread.
+// Ownership: it owns the mappings, which forked children do not inherit. Releasing page-locked
+// memory can take minutes, so a background thread does that, and the process waits for it at exit.
 #pragma once
 
 #include <atomic>
@@ -25,9 +24,9 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns this process's mapping of the pool, or null with errno set. A restarted node has a new
-  // `headers` file and gets a new mapping, even if it kept its pool. The old mapping is not reused,
-  // because its page-locked pages may have been freed during the restart.
+  // Returns this process's mapping of the pool, or null with errno set. A restarted node always
+  // gets a new mapping, because the old mapping's page-locked pages may have been freed during the
+  // restart.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);
@@ -36,7 +35,8 @@ struct MappedPool {
   const uint64_t bytes;
   uint8_t* const memory;
   uint8_t* const for_views;
-  std::atomic<uint64_t> populated{0};  // This many leading bytes are in the page tables.
+  // `populated` is the number of bytes pre-faulted so far, from the start of the pool.
+  std::atomic<uint64_t> populated{0};
   PoolPin pin;
 };
 

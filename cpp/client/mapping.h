@@ -1,13 +1,12 @@
 // Mapping gives a client access to the shared memory of a node on the same host.
 //
-// Reads and writes use one mapping, whose page tables are filled only after the first copy, so a
-// client that only looks up prefixes does not pay for them. Views use a second, read-only mapping,
-// which is faulted in on demand.
+// The pool is mapped twice: read-write for copies, and read-only for zero-copy views. The
+// read-write mapping is pre-faulted only after the first copy, so lookup-only clients do not pay
+// for its page tables.
 //
 // Threads: all methods are thread-safe.
-// Ownership: a Mapping owns the mapping of the slot headers, and shares the MappedPool. When the
-// node dies, its pages are freed at once, unless a client still holds a lookup result or zero-copy
-// view that needs them (see SegmentTail).
+// Ownership: a Mapping owns the mapping of the slot headers, and shares the MappedPool. A dead
+// node's memory is freed at once, unless a client still needs to read it (see SegmentTail).
 #pragma once
 
 #include <atomic>
@@ -24,8 +23,8 @@ namespace kvstore {
 
 class Mapping {
  public:
-  // Maps the node's memory, or returns null and sets `error`. A separate thread runs the
-  // `node_ended` callback when the node exits, unless the node runs kvstore 0.2 or older.
+  // Maps the node's memory, or returns null and sets `error`. When the node exits, a watcher thread
+  // calls `node_ended`. Nodes of kvstore 0.2 or older are not watched.
   static std::shared_ptr<Mapping> map(const Descriptor& data, const Descriptor& headers,
                                       uint64_t pool_bytes, uint64_t header_bytes,
                                       std::function<void()> node_ended, std::string* error);

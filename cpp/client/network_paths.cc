@@ -14,8 +14,8 @@ constexpr unsigned kRestDoublings = 5;  // The delay between probes grows to 8 s
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 // A network path of unknown speed is first given this many bytes, to measure it.
 constexpr double kTrialBytes = 512 << 10;
-// Each worker thread transfers half of its remaining bytes at a time. Below this size, it transfers
-// all the rest at once.
+// A transfer's slices get smaller towards its end. Once a worker has only this many bytes left, it
+// takes them as one slice.
 constexpr double kLastSliceBytes = 1 << 20;
 // Each slice of a transfer is sized to take at most this long, so that little data is held up if a
 // network path slows down.
@@ -134,8 +134,8 @@ void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// The number tells the node which of its addresses a path uses. A fallback path reports none, so
-// that its failure is not blamed on an address that may still work.
+// The node uses this number to track the health of each of its addresses. Fallback paths have no
+// number, because they can fail even though the address works.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -276,13 +276,13 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
                           : paths_.emplace_back(NetworkPath{.address = address, .is_spare = true});
 }
 
-// A TCP path is probed again at once and logs a warning only at its second failure, because one
-// lost packet can look like a stall. An RDMA path warns at its first failure, because the NIC has
-// already retried and a probe would take long.
+// The first failure of a TCP path logs no warning, because it may be just one lost packet. An RDMA
+// failure is logged immediately, because the NIC has already retried.
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // The node's own NIC may have failed, so also probe the fallback path to the same address.
+  // If the fault is in the node's NIC, the fallback path to the same address is also broken, so
+  // probe it.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
@@ -315,8 +315,8 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // A fallback path stays marked as up, even if broken, while no other path works. Now that this
-  // path works, probe the fallback paths again.
+  // A broken fallback path may have been left in use as the last resort. Now that there is an
+  // alternative, probe the fallback paths again.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
@@ -341,8 +341,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    // Probe these paths after the ones that are down. If one of these fails, a recovered path may
-    // then be ready to replace it.
+    // Probe the paths in use last, so that a recovered path is ready to take over if one of them
+    // fails.
     if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;
@@ -399,7 +399,8 @@ Slicer::Slice Slicer::next(size_t worker) {
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
-    // Stop using a slow path if the others would finish before it has moved one block.
+    // Stop using a path that is so slow that the other paths would finish the whole transfer before
+    // it moves one block.
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }

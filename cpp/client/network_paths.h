@@ -7,8 +7,8 @@
 //   3. Another successful probe brings it up again.
 //
 // Calls use the working paths whose NICs are nearest to the GPU or CPU. Fallback ("spare") paths
-// are used only while all regular paths are down. One TCP path always counts as up: as a last
-// resort, one for which the kernel chooses the NIC.
+// are used only while all regular paths are down. The last resort for TCP is the kernel's own
+// routing.
 // Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
 
@@ -26,8 +26,8 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class NetworkPaths {
  public:
-  // Creates the TCP paths. The control connection has already reached the node at the `dialled`
-  // address, so that path needs no probe before use.
+  // Creates the TCP paths. `dialled` is the address of the control connection; its path is known to
+  // work and can be used at once.
   NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home);
   // Creates one RDMA path for each NIC. All of them may be down at once, since TCP is the fallback.
   NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home);
@@ -36,8 +36,8 @@ class NetworkPaths {
   size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::Wanted* wanted) const;
   uint8_t number(size_t path) const;  // Returns the path's index in the node's address list.
-  // Periodically recomputes which local NIC serves which of the node's addresses, since a NIC that
-  // was down may have come back. The new assignment is adopted if it uses more NICs.
+  // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
+  // is used again.
   // REQUIRES: only one thread calls this method at a time.
   void choose_again();
   // Lists the NICs that serve more than one address, for use in a warning.
@@ -60,9 +60,8 @@ class NetworkPaths {
 
   // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // Marks a path as down. The last TCP path stays up if the kernel chooses its NIC, because there
-  // is no further fallback; the result is then false. If `permanent` is set, the delay between
-  // probes grows to minutes.
+  // Marks a path as down. Returns false if the path must stay in use because it is the last TCP
+  // fallback. If `permanent` is set, the delay between probes grows to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
@@ -76,14 +75,14 @@ class NetworkPaths {
   struct NetworkPath {
     Address address;
     uint8_t number = wire::kNoPath;
-    std::string name = address.text();  // A path is named after the node's address or NIC.
+    std::string name = address.text();
     // If the kernel chooses the local NIC, its name is known only once a connection has succeeded.
     std::string nic{};
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    // If set, the path is in use but should still be probed. For example, a successful handshake
-    // does not prove that large packets get through.
+    // If set, the path is in use but still needs a probe, for example to check that large packets
+    // get through.
     bool is_unchecked = false;
     bool up = false, proven = false, warned = false, unreported = false;
     // This failure count sets the backoff. It resets after a long healthy period.
@@ -94,16 +93,16 @@ class NetworkPaths {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // For load balancing, `ahead` measures how much more work this path has been given than the
-    // least loaded path. Work is measured in bytes, scaled by the path's speed.
+    // `ahead` is this path's load minus that of the least loaded path. Load is the number of bytes
+    // assigned, scaled by the path's speed.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.
   void adopt(std::vector<NicChoice> choices);
-  // Returns the path to `address` that lets the kernel choose the NIC, or null.
+  // Returns the path to `address` that is not bound to a local NIC, or null.
   NetworkPath* unbound(const Address& address);
-  // Returns the path to `address` for which the kernel chooses the NIC. If there is none, it is
-  // added as a fallback path.
+  // Finds or adds a path to `address` that is not bound to a local NIC. A new path serves only as a
+  // fallback.
   NetworkPath& add_unbound(const Address& address);
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t path) const;

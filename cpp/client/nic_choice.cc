@@ -68,8 +68,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Prefer the NIC that the kernel would use, unless the kernel also routes another of the node's
-  // addresses through that NIC.
+  // Prefer the NIC in the kernel's route, unless several of the node's addresses would then share
+  // that NIC.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

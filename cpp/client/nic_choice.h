@@ -15,7 +15,7 @@ struct NicChoice {
   size_t address = 0;    // `address` is an index into the node's address list.
   Via via{};             // An empty `via` lets the kernel choose the route.
   std::string nic{};     // `nic` is the name of the local NIC.
-  bool is_usual = true;  // If set, the kernel would choose the same NIC for an unbound socket.
+  bool is_usual = true;  // is_usual is true if the kernel would use this NIC by default.
 };
 // Returns the chosen pairs, sorted by address index.
 std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Home& home);

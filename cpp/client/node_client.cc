@@ -43,7 +43,7 @@ DataPath::DataPath(NodeClient& client) : client_(client), session_(client.sessio
 void NodeClient::end() {
   if (ended_.exchange(true)) return;
   session_->leave(views_.load() > 0);
-  // If views are still open, releasing the last one ends the session.
+  // Open zero-copy views still need the session. It then ends when the last view is released.
   if (views_.load() == 0) session_->end();
 }
 
@@ -94,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// Chooses the data path for the blocks. TCP cannot access GPU memory, so a direct GPU transfer must
-// not switch to TCP, even if the session loses its shared memory during the call.
+// Chooses the data path for the blocks. A direct GPU transfer never falls back to TCP in mid-call,
+// because TCP cannot access GPU memory.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -104,7 +104,7 @@ DataPath& NodeClient::path_for(const Memories& blocks) const {
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
-  // In a cluster, this node may have been connected only after the application called use_gpu().
+  // Repeat the application's use_gpu() call, in case this node joined the cluster after it.
   use_gpu(call->device());
   return !path().takes_gpu(call->device(), range);
 }
@@ -120,8 +120,8 @@ wire::Chained NodeClient::chain(wire::Chain message, const CallLimits& limits) {
   return answered ? answer : wire::Chained();
 }
 
-// Builds the Reserve message. If the put appends to a prefix of many blocks, the message refers to
-// that prefix by an id. The prefix's keys are sent beforehand if the node does not know the id.
+// Builds the Reserve message. To keep it small, the keys of a long prompt prefix are registered
+// with the node once, and the message carries only their id.
 wire::Reserve NodeClient::reserve_message(const PutRequest& request, const CallLimits& limits) {
   wire::Reserve message;
   if (request.has_long_prefix() && session_->wire_version() >= 4) {
@@ -155,8 +155,8 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                                 : put_from_gpu(*this, request, blocks, limits);
 }
 
-// If GPU blocks must be staged in host memory, they are all staged at once. That takes little
-// memory, because a write covers only one layer of one engine step.
+// GPU blocks that need staging are copied to host memory in one piece. The buffer stays small,
+// because a write covers only one layer of one engine step.
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
@@ -183,7 +183,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   // separate reserve, write and commit steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  // The first attempt appended blocks to the prefix, so the prefix id in `after` is out of date.
+  // Drop the prefix id, because it does not cover the blocks that the first attempt stored.
   again.after.reset();
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
@@ -293,8 +293,7 @@ void NodeClient::reserve_more(GrantBatch& batch, bool chain, const CallLimits& l
     if (limits.deadline != kNever)
       message.wait_ns = std::min(timing.call.room_slice, limits.deadline - monotonic_now());
     wire::Granted granted;
-    // The node waits at most timing.call.room_slice for free memory, so allow that plus time for
-    // the round trip.
+    // The node may wait for free memory before it replies, so add that wait to the timeout.
     Nanos until = monotonic_now() + timing.call.room_slice + session_->options().timeout;
     if (limits.deadline != kNever) until = later(limits.deadline, 2 * timing.call.room_slice);
     const Io io = session_->ask(message, &granted, {until, limits.cancelled}, true);
@@ -334,7 +333,8 @@ PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants,
   if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.call.late_commit;
   } else if (end > 0 && deadline != kNever) {
-    // Use the caller's longer deadline, and let the caller cancel the wait.
+    // The caller allows more time than the default timeout, so wait until its deadline or
+    // cancellation.
     wait = reply_wait(limits);
   }
   wire::PutDone done;
@@ -410,8 +410,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// The reply to Exists lacks the namespace version, so an empty Match fetches it in the same round
-// trip.
+// Sends an empty Match request along with Exists, because only a Match reply carries the namespace
+// version.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -592,7 +592,8 @@ std::shared_ptr<LeaseBatch> NodeClient::redeem(const Id& ticket) {
   return answer.lease == 0 ? nullptr : leases_of(std::move(answer), incarnation);
 }
 
-// The report needs no reply: if it is lost, the node's background scrub finds the corrupt block.
+// Reports a corrupt block without waiting for a reply. If the report is lost, the node's background
+// scrub still finds the block.
 void NodeClient::complain(const RemoteLeases& leases, size_t item) {
   Exchange(*session_, session_->default_wait())
       .send(wire::Complain{leases.id, static_cast<uint32_t>(item)});
@@ -603,8 +604,8 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
-  // A node older than wire version 5 cannot throttle prefetching, so skip the prefetch and only
-  // count the stored blocks. They are loaded from SSD when they are read.
+  // Nodes older than wire version 5 cannot throttle SSD prefetching, so skip the prefetch and just
+  // return the number of stored blocks.
   if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)

@@ -63,8 +63,8 @@ class DataPath {
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
-  // Returns whether read() accepts this strided range, given that it is aligned to the blocks'
-  // checksummed parts.
+  // Returns whether read() supports this strided range.
+  // REQUIRES: the range is aligned to checksum boundaries.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
   // Returns whether the leases are still valid, or nullopt if only the node knows.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
@@ -142,8 +142,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
   Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
-  // Creates a ticket, an id with which another process can use the leases. The id is `name`, except
-  // that a node of wire version 1 chooses its own.
+  // Creates a ticket, an id that lets another process use the leases. `name` is the requested id,
+  // which nodes of wire version 1 ignore.
   Id ticket(LeaseBatch& leases, const Id& name);
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
@@ -238,7 +238,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // This id identifies the client's time-limited pins across sessions (wire::Apply::owner).
   const uint64_t pin_owner_ = random_id().low | 1;
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
-  std::atomic<uint64_t> views_{0};  // This many view leases are still open.
+  std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
   // If the last hit was read as a zero-copy view, the next lookup requests a view up front to save
   // a round trip.
   std::atomic<bool> views_likely_{false};

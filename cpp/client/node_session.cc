@@ -35,8 +35,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
     if (!session->install(std::move(opened), failure)) return nullptr;
   } else {
     if (options.wait || failure->io == Io::kRefused) return nullptr;
-    // If a cluster node's handshake timed out, treat the node as slow rather than down. Calls with
-    // longer timeouts then still wait for it.
+    // A handshake timeout may only mean that the node is slow. Do not mark it as down, so that
+    // calls can still wait for it.
     if (options.member && failure->io == Io::kTimedOut) {
       session->health_.on_timeout(began, monotonic_now());
       session->health_.on_probe();
@@ -55,15 +55,15 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // If the Leave request times out, the control connection is closed. Use the full timeout if that
-  // connection is still needed to release open views or queued leases.
+  // A timeout here closes the control connection. If leases still have to be released over that
+  // connection, wait for the normal timeout instead of the short cleanup timeout.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
   std::unique_lock lock(mutex_);
   if (control_ == nullptr) return;
   auto control = std::move(control_);
-  connecting_ = true;  // No other thread reconnects meanwhile.
+  connecting_ = true;  // Keep other threads from reconnecting while the lock is released.
   pending_releases_.write_releases(*control, incarnation());
   lock.unlock();
   wire::Left left;
@@ -80,11 +80,11 @@ void NodeSession::end() {
     ending_.store(true);
     changed_.notify_all();
     maintenance_->remove(this);
-    // Send the queued put aborts before closing. A slow node may process a Reserve request after
-    // this client has left, and without the abort it would never free the reserved slots.
+    // Send the queued aborts of failed puts before closing. Otherwise a slow node could reserve
+    // slots for such a put after this client has left, and never free them.
     std::unique_lock lock(mutex_);
-    // Reset the circuit breaker for a last attempt, since the maintenance thread no longer probes
-    // the node.
+    // Reset the circuit breaker, so that the final messages are attempted even if the node was
+    // unresponsive.
     health_.on_answer();
     if (control_ != nullptr) {
       lock.unlock();
@@ -144,8 +144,8 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    // An open lease keeps the mapping and this callback alive, so the maintenance thread may
-    // already be gone.
+    // The pointer is weak because this callback can outlive the maintenance thread: it exists for
+    // as long as any lease uses the mapping.
     if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
@@ -157,7 +157,8 @@ std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened)
   Link& control = *opened.control;
   const wire::Welcome& welcome = control.welcome();
   std::shared_ptr<NetworkPaths> paths;
-  // A node with a single address needs path selection only if the user has listed NICs.
+  // Choose among network paths only if the node has several addresses or the user has listed local
+  // NICs.
   const bool is_remote = !opened.address.local();
   const bool has_choice =
       !options_.nics.empty() && !welcome.master && is_remote && !control.is_on_this_host();
@@ -171,7 +172,7 @@ std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened)
   return paths;
 }
 
-// Drops the state of the previous session, which the node has not resumed.
+// Resets the per-session state when the node starts a new session instead of resuming the old one.
 // REQUIRES: mutex_ is held.
 void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPaths> paths) {
   const wire::Welcome& welcome = opened.control->welcome();
@@ -189,7 +190,8 @@ void NodeSession::begin_incarnation(Handshake& opened, std::shared_ptr<NetworkPa
   incarnation_.fetch_add(1);
   version_.store(welcome.namespace_version);
   retire_mapping();
-  // Swapping lets the old RemoteMemory join its probe threads after the lock is released.
+  // Swap instead of assigning, so that the old object is destroyed outside the lock. Its destructor
+  // joins threads.
   current_.remote_memory.swap(opened.remote_memory);
   current_.paths = std::move(paths);
   if (current_.paths != nullptr) wake_maintenance();
@@ -312,20 +314,20 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- health ------------------------------------------------------------------------------------
 
-// The maintenance thread probes the server at once, because the call may only have had a short
-// deadline.
+// After a timeout, probe the server at once. It may be healthy, and the call's deadline merely too
+// short.
 void NodeSession::note_timeout(Nanos since) {
   if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
 
-// Probes the node, and returns false if it is still unresponsive. The first probe has a short
-// timeout. Until that probe fails, MaintenanceThread treats the node as healthy, so long probes of
-// frozen nodes could occupy all its threads.
+// Probes the node, and returns false if it is still unresponsive.
 bool NodeSession::probe() {
   Deadline wait = maintenance_wait();
   {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
+    // Keep the first probe short, so that frozen nodes cannot tie up all maintenance threads. Later
+    // probes run on only some of the threads, so they may take longer.
     if (health_.on_probe())
       wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     pool_.begin_use();
@@ -463,7 +465,7 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
     if (connection) return watched(std::move(connection));
     pool_.end_use();
     changed_.notify_all();
-    // If the session has ended or the node has restarted, a new session gets one more try.
+    // If the node no longer knows this session, open a new one and retry once.
     if (!failure.is_refusal(wire::Why::kSession) || std::exchange(tried_again, true)) return {};
     control_.reset();
   }
@@ -471,8 +473,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
 
 std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return nullptr;
-  // Mark the network path as failed if it has stalled, or if a reply is long overdue. The second
-  // check catches a path that drops only large packets, where the small pings still get through.
+  // Mark the network path as failed if TCP ACKs have stopped or a reply is long overdue. ACKs alone
+  // would not reveal a path that drops only large packets.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&
@@ -506,8 +508,7 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
     return wake_maintenance();
   }
   if (!silent()) {
-    // Use a short timeout, because dropping a zero-copy view can run this code on any Python
-    // thread.
+    // Use a short timeout, because this code blocks whichever Python thread drops a zero-copy view.
     Exchange exchange(*this,
                       {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
@@ -567,7 +568,8 @@ MaintenanceThread::State NodeSession::upkeep() {
     path_upkeep_.leave_failed();
     path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
-    // Use a short timeout, because this thread must be free to switch masters if this one freezes.
+    // Use a short timeout, so that a frozen master does not keep this thread from failing over to
+    // another.
     if (released)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;
@@ -598,11 +600,12 @@ bool NodeSession::populate() {
   if (mapped == nullptr || !mapped->needs_populating()) return true;
   wire::UsageIs usage;
   if (ask(wire::Usage{}, &usage, default_wait(), true) != Io::kDone) return false;
-  uint64_t backed = 0;  // The node has allocated this many bytes at the start of its pool.
+  uint64_t backed = 0;  // `backed` is the number of pool bytes that the node has allocated so far.
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  // Populating a large pool takes a minute, so stop if this thread is needed to probe the node.
+  // Pre-faulting a large pool takes a minute. Stop if the node becomes unresponsive, because this
+  // thread must then probe it.
   const auto interrupted = [this] { return ending_.load() || !answers(); };
   return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }

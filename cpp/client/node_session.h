@@ -36,15 +36,16 @@ class NodeSession {
   ~NodeSession() { end(); }
 
   const ClientOptions& options() const { return options_; }
-  // If set, puts and lookups report to the node that another client will soon read their blocks.
+  // If set, this client is a prefill engine. Its requests tell the node that a decode engine will
+  // soon read the blocks.
   std::atomic<bool> hands_over{false};
-  // Makes puts request LRU eviction from servers older than wire version `before_wire`.
+  // Asks servers older than the given wire version to evict this client's blocks by LRU.
   void evict_by_lru(uint16_t before_wire) {
     if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
   }
   bool by_lru() const { return wire_version() < lru_before_wire.load(); }
   std::atomic<uint16_t> lru_before_wire{0};
-  // Prefix matches send this block size, in tokens, for the server's hit statistics.
+  // block_tokens is the number of tokens per block. The server needs it for its hit statistics.
   std::atomic<uint32_t> block_tokens{0};
 
   // ---- results of the last handshake
@@ -59,8 +60,8 @@ class NodeSession {
   std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // The next two methods return null if the session uses another transport, or if a reconnection
-  // has replaced the session that `incarnation` identifies.
+  // The next two methods return null if their transport is not in use, or if `incarnation` is not
+  // the current session number.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
   // Returns null unless there is a choice of TCP paths to the node.
@@ -83,7 +84,7 @@ class NodeSession {
   Deadline default_wait(Nanos timeout = 0) const {
     return {monotonic_now() + (timeout > 0 ? timeout : options_.timeout), &ending_};
   }
-  // Returns the deadline for a maintenance step, which may include the first handshake.
+  // Returns the deadline for background work. It allows enough time for a first handshake.
   Deadline maintenance_wait() const {
     return default_wait(std::max(
         options_.timeout, handshake_done() ? timing.session.reconnect : timing.session.connect));
@@ -145,7 +146,8 @@ class NodeSession {
   bool ensure_session(const Deadline& wait, Io* failed);
   Connection open_connection(const Deadline& wait, Failure* failure, std::optional<size_t> path);
   Connection take(const Deadline& wait, Io* failed, bool check, std::optional<size_t> path);
-  // Puts a reusable connection back into the pool. Any other connection is returned to the caller.
+  // Puts the connection back into the pool if it is reusable. Otherwise hands it to the caller to
+  // close.
   std::unique_ptr<Link> give(Connection connection, bool reusable);
   // REQUIRES (the next three methods): mutex_ is held.
   Link::Wanted data_connection() const;
@@ -168,7 +170,7 @@ class NodeSession {
   std::atomic<uint64_t> view_bytes_max_{0};
   std::atomic<uint32_t> version_{0};
   std::atomic<const Device*> gpu_{nullptr};
-  // The thread with this id is currently running upkeep().
+  // maintenance_thread_ is the id of the thread that is running upkeep().
   std::atomic<std::thread::id> maintenance_thread_;
   Handshaker handshaker_{options_, ending_};
   PathUpkeep path_upkeep_{*this};

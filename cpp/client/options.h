@@ -16,8 +16,8 @@ namespace kvstore {
 
 enum class PathKind : uint8_t { kAuto, kShm, kTcp, kUcx };
 
-// SaltedNamespace describes a namespace with a secret salt. From wire version 2 on, the server gets
-// only the namespace's hash and a description that omits the salt.
+// SaltedNamespace describes a namespace with a secret salt. To keep the salt secret, the client
+// sends only the namespace's hash and its public fields. This needs wire version 2.
 struct SaltedNamespace {
   std::string digest;
   std::string public_record;
@@ -27,9 +27,10 @@ struct SaltedNamespace {
 
 struct ClientOptions {
   Address address;
-  std::vector<Address> masters;  // This list has all given addresses, starting with `address`.
+  // `masters` lists all server addresses that the user gave; the first is `address`.
+  std::vector<Address> masters;
   Token token;
-  std::string record;  // The record is the serialised description of the namespace.
+  std::string record;  // `record` is the serialised description of the namespace.
   std::shared_ptr<SaltedNamespace> salted;  // The pointer is null if there is no salt.
   uint64_t part_bytes = 0;
   PathKind path = PathKind::kAuto;
@@ -40,13 +41,13 @@ struct ClientOptions {
   bool wait = true;                       // If false, the node may come up after connect().
   unsigned replicas = 1;                  // In a cluster, each block is put on this many nodes.
   Placement placement = Placement::kAge;  // In a cluster, this policy chooses a put's nodes.
-  // In a cluster, each read sends this id of the client's host, so that nodes can detect hot
-  // blocks.
+  // `reader` is an id of the client's host. Cluster nodes use it to detect hot blocks.
   uint64_t reader = 0;
   bool member = false;  // If set, the node belongs to a cluster.
-  // If set, the cluster node runs on this host, so falling back to TCP logs a warning.
+  // on_this_host is true for a cluster node on the client's host. Shared memory is expected then,
+  // so using TCP logs a warning.
   bool on_this_host = false;
-  std::vector<Address> paths{};     // A cluster node with several addresses has them listed here.
+  std::vector<Address> paths{};     // `paths` lists the node's addresses if it has several.
   std::vector<std::string> nics{};  // The client prefers these local NICs.
   Fabrics fabrics{};              // With the UCX transport, connect() stores the UCX contexts here.
   bool masters_in_order = false;  // If false, a random master is tried first.

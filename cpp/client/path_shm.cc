@@ -57,7 +57,7 @@ class ShmPath final : public DataPath {
                const CallLimits& limits) override {
     if (grants.num_granted() == 0) return Status::kOk;
     const auto mapping = session_.mapping(grants.incarnation);
-    // Without a mapping, the node that granted the slots is gone.
+    // A null mapping means that the session has ended, so the reserved slots are no longer valid.
     if (mapping == nullptr) return Status::kUnavailable;
     uint8_t* const memory = use(*mapping);
     for (size_t i = 0; i < grants.items.size(); ++i) {

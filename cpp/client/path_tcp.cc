@@ -21,18 +21,19 @@
 namespace kvstore {
 namespace {
 
-constexpr uint64_t kSliceBytes = uint64_t{1} << 20;  // One system call moves this much.
+// kSliceBytes is the number of bytes sent or received per system call.
+constexpr uint64_t kSliceBytes = uint64_t{1} << 20;
 // A transfer is split over several connections only if each gets at least this many bytes.
 constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
 // A transfer is split over several paths only if each gets at least this many bytes.
 constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
-// The client must acknowledge a zero-copy reply with an extra message, so zero-copy is used only
-// for replies of at least this size.
+// Zero-copy sends are used only for replies of at least this size, because each costs an extra
+// acknowledgement.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// A put may send up to this many blocks before it reads the reply to its Reserve request. The limit
-// ensures that the unread reply fits into the socket's buffer.
+// A put of up to this many blocks may send its data before reading the Reserve reply. With more
+// blocks, the unread reply could fill the socket's buffer.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
@@ -41,7 +42,8 @@ constexpr uint64_t kPipelineBytes = 4096;
 // checksummed while it is in the CPU cache.
 class Payload {
  public:
-  // A Block maps bytes [first, end) of a stored block to the caller's `memory`, from `offset` on.
+  // A Block describes bytes [first, end) of a stored block. `offset` is their position in the
+  // caller's `memory`.
   struct Block {
     const BlockMemory* memory;
     uint64_t first;
@@ -77,8 +79,8 @@ class Payload {
     given_ = pieces_;
     return given_;
   }
-  // Checksums the bytes that next() last returned. A block has one checksum per fixed-size part,
-  // and the `use` callback receives (block, part, checksum) for each completed part.
+  // Checksums the slice that next() last returned. Calls use(block, part, checksum) each time a
+  // fixed-size part of a block is complete.
   template <class Use>
   void check(Use&& use) {
     for (size_t i = 0; i < slice_.size(); ++i) {
@@ -144,9 +146,8 @@ class Payload {
   uint32_t crc_ = 0;
 };
 
-// Returns whether to ask the node for a zero-copy send. If the node shares this kernel (in another
-// container, say), the kernel copies directly from the node's pool into `targets`. That copy is
-// slow if the targets are badly aligned.
+// Returns whether to ask the node for a zero-copy send. Badly aligned destinations rule it out: if
+// the node is on the same host, the kernel's direct copy into them is slow.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
@@ -195,9 +196,9 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
   return exchange.ok();
 }
 
-// Receives one reply, writes each block's bytes at `offset` in its destination, and records the
-// results in `outcome`. The caller must initialise the statuses to kOk. The reply's header must
-// arrive by `exchange.wait`, and its payload by `copy_wait`.
+// Receives one reply, and writes each block at `offset` in its destination. `copy_wait` is the
+// deadline for the payload.
+// REQUIRES: the statuses in `outcome` are initialised to kOk.
 void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
                     uint64_t offset, const Deadline& copy_wait, GetOutcome* outcome) {
   wire::Blocks answer;
@@ -277,9 +278,8 @@ class TcpPath final : public DataPath {
                          });
   }
 
-  // Sends the blocks without waiting for the node to grant slots. The bytes are rarely sent in
-  // vain, because the master has said that the blocks are not stored yet. The commit still waits
-  // for the grant.
+  // Saves a round trip by sending the blocks before the node has granted slots. The node rarely
+  // rejects them, because the master has already confirmed that they are new.
   std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
                                         const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
@@ -303,8 +303,8 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // Some blocks did not fit. Wait for space before committing any block, because committed
-      // blocks could be evicted to make room for the rest of this put.
+      // Some blocks did not fit, so wait for space before committing. Blocks committed now could be
+      // evicted to make room for the rest of the same put.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -346,7 +346,8 @@ class TcpPath final : public DataPath {
     std::atomic<Io> failed{Io::kDone};
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
-    // A save must not pause while it occupies the copy threads, because loads need them too.
+    // A multi-threaded save must not pause for pending loads, because it holds the copy threads
+    // that those loads need.
     CallLimits own = limits;
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
     if (spread.workers > 1) own.yield_until = 0;
@@ -384,7 +385,7 @@ class TcpPath final : public DataPath {
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
-      // A corrupt block can be reported only under a lease, so lease the block first.
+      // Lease the corrupt block, because the corruption report identifies it by its lease.
       Io io = Io::kDone;
       const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
       if (leases->id == 0) continue;
@@ -434,7 +435,7 @@ class TcpPath final : public DataPath {
   PutOutcome end_put(Exchange& exchange, RemoteGrants& grants, bool committing, wire::PutDone done,
                      const CallLimits& limits) {
     const Io io = exchange.finish();
-    // The commit timed out, so an abort on another connection tries to decide the outcome:
+    // To find out whether the timed-out commit took effect, send an abort on another connection:
     //   1. If the node still knows the put, the abort came first, and nothing was stored.
     //   2. Otherwise the commit may have succeeded, and the outcome stays unknown.
     if (io == Io::kTimedOut && committing) {
@@ -456,16 +457,15 @@ class TcpPath final : public DataPath {
     return length;
   }
 
-  // Sizes a chunk to take an eighth of the remaining time at the last measured rate.
+  // Returns a chunk size that should take an eighth of the remaining time to send.
   uint64_t chunk_bytes(const CallLimits& limits) const {
     const double bytes =
         static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();
     return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
   }
 
-  // Asks the node which blocks it already holds, and sets their sizes in `to_send` to zero, so that
-  // they do not count towards a chunk's size limit. Errors are ignored here, because sending the
-  // next chunk reports them.
+  // Sets to_send[i] to zero for each block that the node already holds, since those blocks need not
+  // be sent. Errors are ignored, because the put that follows reports them.
   void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
                  const CallLimits& limits) {
     wire::Held answer;
@@ -521,7 +521,7 @@ class TcpPath final : public DataPath {
   }
 
   // Reads the blocks with one pipelined request per byte range. The `request` callback builds each
-  // message from the index of the first block, the sizes of the destinations, and the range.
+  // message.
   template <class MakeRequest>
   GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
                    const CallLimits& limits, MakeRequest&& request) {
@@ -541,7 +541,8 @@ class TcpPath final : public DataPath {
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
-        // Erase what a failed try has written, since the retry may no longer find the block.
+        // Zero the bytes from the failed attempt, so that no partial data remains if the retry
+        // misses.
         for (size_t i = 0; i < part.bytes.size(); ++i) {
           if (part.bytes[i] > 0) zero(own[i]);
         }

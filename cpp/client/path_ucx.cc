@@ -13,9 +13,9 @@
 // copies. Rounds are spread over the RDMA paths. A round whose path fails is retried on another
 // path, and finally over TCP.
 //
-// For GPU blocks the buffer is page-locked, and the GPU copies while the CPU only checksums. With
-// GPUDirect the buffer is on the GPU, where the client's CPU cannot see it. The node then computes
-// and verifies the checksums, and only the NICs' own checks protect the bytes in transit.
+// GPU blocks use a page-locked staging buffer, or a GPU buffer with GPUDirect. The client's CPU
+// cannot checksum a GPU buffer, so the node handles the checksums. In that case, only the NICs' own
+// checks protect the bytes in transit.
 #include <algorithm>
 #include <atomic>
 #include <numeric>
@@ -29,16 +29,15 @@
 namespace kvstore {
 namespace {
 
-// A transfer over several RDMA paths is split into chunks, whose target size is at least this.
+// kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is the data that passes through the staging buffer at one time: the given byte range of
-// blocks [first, end). A block that is larger than the buffer takes several rounds, split at
-// checksum boundaries.
+// A Round is one chunk of a transfer that fits into a staging buffer. It covers `range` of each
+// block in [first, end). An oversized block is split into several rounds at checksum boundaries.
 struct Round {
   size_t first, end;
   ByteRange range;
-  uint64_t offset;  // The bytes start at this offset in the caller's memory for the block.
+  uint64_t offset;  // `offset` is the position of these bytes in the caller's block.
   uint64_t bytes;
 };
 
@@ -67,9 +66,8 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
   return rounds;
 }
 
-// Returns extents that map a block's byte range to `offset` in the staging buffer. If the range
-// does not start at byte 0, a placeholder extent, which is never accessed, covers the earlier
-// bytes.
+// Describes where a block's byte range lies in the staging buffer. An extent list must start at
+// byte 0 of the block, so a dummy extent covers any bytes before the range.
 Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
   return {{0, range.first}, {offset, bytes}};
@@ -91,8 +89,8 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// Records the checksums that the node has computed for the written blocks. The list is in block
-// order, and covers only `range` of each block.
+// Stores the checksums computed by the node in `grants`. They arrive as one flat list, covering
+// `range` of each block in turn.
 void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
                     GrantBatch* grants) {
   auto next = checksums.begin();
@@ -161,8 +159,8 @@ class UcxPath final : public DataPath {
                          : lanes + remote_memory->gpus();
   }
 
-  // A strided read, which selects one rank's attention heads, must go through host memory. UCX
-  // fetches whole blocks, and only the CPU code can extract the heads from them.
+  // Strided reads, which select one rank's attention heads, must go through host memory. UCX
+  // fetches whole blocks, and the CPU then extracts the heads.
   bool takes_gpu(const Device& device, ByteRange range) override {
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
@@ -189,7 +187,8 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    // A save must not pause while it occupies the copy threads, because loads need them too.
+    // Do not pause for pending loads within a chunk, because the save then holds the copy threads
+    // that those loads need.
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
@@ -241,8 +240,8 @@ class UcxPath final : public DataPath {
   }
 
  private:
-  // Runs the `work` callback on the copy threads. All chunks (rounds) of one large block go to the
-  // same call. Between calls, a save pauses and frees the threads if loads are pending.
+  // Processes a transfer's chunks in parallel on the copy threads. All chunks of one block go to
+  // the same thread. Between blocks, a save yields the threads to pending loads.
   void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
                const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
@@ -279,9 +278,9 @@ class UcxPath final : public DataPath {
     return status != Status::kOk ? status : status_of(io);
   }
 
-  // Copies one chunk into the staging buffer, and asks the node to read it from there. If the node
-  // replies, `*moved` says whether that read succeeded. The node replies only once its read has
-  // stopped, so a failed chunk is safe to retry.
+  // Copies one chunk into the staging buffer, and asks the node to fetch it by RDMA. `*moved`
+  // receives the result of that fetch. A failed fetch is safe to retry, because the node stops
+  // reading before it replies.
   Status write_from(const UcxBuffers::Buffer& buffer, RemoteMemory& remote_memory,
                     std::optional<size_t> path, GrantBatch& grants, const Round& round,
                     const Memories& blocks, const CallLimits& limits, Io* moved) {
@@ -317,13 +316,13 @@ class UcxPath final : public DataPath {
     if (path) {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
-      // If no reply arrives, the node may still read the buffer after another put has reused it.
-      // That is harmless, because this put's blocks are then never committed.
+      // After a timeout, the node may read this buffer late and get another put's bytes. That is
+      // harmless, because the timed-out blocks are never committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // The request's TCP connection often fails together with the RDMA path, since they may share
-      // a cable. A TCP failover makes the node cancel its RDMA read, so treat that read as failed.
+      // If the TCP connection fails over, the node cancels its RDMA read, so treat the read as
+      // failed.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
@@ -363,8 +362,8 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Reads one staging buffer's worth of blocks. Returns true if it used GPUDirect, in which case
-  // the bytes are still unverified.
+  // Reads one chunk through a staging buffer. Returns true if it used GPUDirect, in which case the
+  // caller must still have the node verify the checksums.
   bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
                   const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
                   GetOutcome* outcome) {
@@ -414,9 +413,9 @@ class UcxPath final : public DataPath {
     return buffer.slots.on_gpu;
   }
 
-  // Asks the node about blocks whose checksums did not match here: either they are corrupt, or
-  // their lease was revoked. With GPUDirect (the `unseen` flag), the client cannot compute
-  // checksums, so the node verifies every block. Returns false if the lease was revoked.
+  // Asks the node to verify the blocks that failed their checksum on the client. With GPUDirect
+  // (the `unseen` flag), the client cannot compute checksums, so the node verifies every block.
+  // Returns false if the lease was revoked.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
     const auto unsure = [&](Status status) {

@@ -12,8 +12,8 @@ Nanos stall_within(const Deadline& wait) {
                     timing.network.stall_max);
 }
 
-// Opens a connection on one network path. If `probes` is set, large packets are tested first,
-// because take_path() tells the node that the path is healthy.
+// Opens a connection on one network path. If `probes` is set, it checks that large packets get
+// through before reporting the path to the node as healthy.
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
   paths.aim(path, &wanted);
@@ -69,8 +69,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // This refusal means that the node has restarted or ended the session. Close the control
-    // connection here: if its network path is dead, it would never see the node disconnect.
+    // The node no longer knows this session, so close the control connection to force a reconnect.
+    // The node's own disconnect may have been lost on a dead network path.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
@@ -106,10 +106,10 @@ void PathUpkeep::leave_failed() {
     Exchange(session_, session_.default_wait()).send(wire::Ping{paths->number(path), true});
 }
 
-// Moves the control connection off a failed path, since the node ends the session if it closes.
-//   1. A connection on a working path sends Sever, naming the old control connection.
-//   2. The node closes the old one, and makes the sender the control connection.
-//   3. Without a reply, the sender stays open in claimants_ until a later attempt succeeds.
+// Moves the control connection to a working path, because losing it would end the session.
+//   1. The client sends a Sever request on a new connection.
+//   2. The node closes the old control connection, and uses the new one instead.
+//   3. Without a reply, the new connection stays open in claimants_ until a later attempt succeeds.
 void PathUpkeep::move_control() {
   Io failed = Io::kDone;
   NodeSession::Connection next = session_.take(session_.default_wait(), &failed, true, {});

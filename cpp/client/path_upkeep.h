@@ -11,8 +11,8 @@ namespace kvstore {
 class NodeSession;
 
 class RemoteMemory;
-// Warns if several paths share a NIC, or if the user has listed NICs (`has_choice`) and none is in
-// use.
+// Warns if several paths share a NIC, or if none of the user's preferred NICs is in use.
+// `has_choice` says whether the user has listed any.
 void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
                   bool has_choice);
 
@@ -31,8 +31,8 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // These connections asked to become the control connection and got no reply. They stay open in
-  // case the node accepted one. The session's mutex guards them.
+  // claimants_ holds replacement control connections whose request got no reply. They stay open,
+  // because the node may have switched to one of them. The session's mutex guards the list.
   ConnectionPool::Links claimants_;
 };
 

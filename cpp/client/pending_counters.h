@@ -13,9 +13,8 @@ namespace kvstore {
 
 class PendingCounters {
  public:
-  // Queues the counters, or drops them if the queue is full. Returns true if the caller should wake
-  // the maintenance thread to send them now. Small updates wait so that they can be batched, but
-  // per-prompt statistics are sent at once.
+  // Queues the counters so that they are sent in batches, or drops them if the queue is full.
+  // Returns true if the caller should wake the maintenance thread to send them now.
   bool add(wire::ClientCounters client_counters, Nanos now) {
     const std::lock_guard lock(mutex_);
     const size_t keys = client_counters.num_keys();

@@ -35,9 +35,9 @@ class PendingReleases {
     }
     return true;
   }
-  // Writes the queued lease releases to the socket without waiting for replies, so that a frozen
-  // node finds them when it resumes. Otherwise the node would keep the blocks of zero-copy views
-  // leased until this process exits, even after the client has closed.
+  // Sends the queued lease releases without waiting for replies, so that even a frozen node gets
+  // them when it resumes. An unreleased zero-copy view would hold its blocks until this process
+  // exits.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :

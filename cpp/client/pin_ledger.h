@@ -1,6 +1,5 @@
 // PinLedger records on which nodes this client has pinned each key, so that an unpin can undo the
-// most recent pin. Unpinning a key that has no record here releases the block's persistent pin
-// instead. session_pins.h does the I/O.
+// most recent pin. It does not track persistent pins. session_pins.h does the I/O.
 // Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
 #pragma once
 
@@ -20,9 +19,8 @@ class PinLedger {
     Place place;
     std::vector<bool> done;  // done[i] says whether the node has pinned key i.
   };
-  // Records one pin on each key, held by the given nodes. A time-limited pin replaces the key's
-  // previous time-limited pin. Soft (best-effort) pins are never unpinned explicitly, so they are
-  // not recorded.
+  // Records one pin on each key. A pin with a TTL replaces the key's previous pin with a TTL. Soft
+  // (best-effort) pins are not recorded, because they are never unpinned explicitly.
   void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit, Nanos now) {
     if (limit.soft) return;
     if (limit.ttl > 0 && pins_.size() >= sweep_at_) sweep(now);
@@ -44,7 +42,7 @@ class PinLedger {
   struct Unpins {
     // Each session maps to the indices of the keys to unpin there.
     std::map<Place, std::vector<size_t>> items;
-    std::vector<BlockKey> others;  // This client has no pin on these keys.
+    std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
   };
   Unpins take(KeySpan keys) {
     Unpins unpins;
@@ -70,16 +68,16 @@ class PinLedger {
     std::set<Place> places;  // The pin is held in these sessions, one per replica.
     Nanos expires = kNever;
   };
-  // Expired pins stay recorded, so that a late unpin does not release some other pin by mistake.
-  // They are purged only when the ledger has at least this many keys.
+  // Expired pins are purged only once the ledger has this many keys. Keeping them lets a late unpin
+  // match its own expired pin instead of releasing a live one.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });
     sweep_at_ = std::max(kSweepMin, 2 * pins_.size());
   }
 
-  // Each key has a stack of pins, and an unpin pops the top one. A time-limited pin goes to the
-  // bottom, to match the order in which a node releases pins.
+  // Each key has a stack of pins, and an unpin pops the top one. A pin with a TTL goes to the
+  // bottom, because nodes release such pins last.
   std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;
   size_t sweep_at_ = kSweepMin;
 };

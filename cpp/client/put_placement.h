@@ -27,7 +27,7 @@ class PutPlacement {
 
   struct Step {
     size_t node = 0;
-    // These block indices are consecutive if the put stores a prompt's blocks in order.
+    // `items` has the indices of the blocks to send. For a prompt, they are consecutive.
     std::vector<size_t> items;
     bool is_first_copy = false;
     bool has_others = false;  // If set, there are other nodes to fail over to.
@@ -51,7 +51,7 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  // These nodes have answered, so they are tried again when the next replica is placed.
+  // answered_ lists the nodes that have responded, which are candidates for the next replica.
   std::vector<size_t> answered_;
   // held_[n][i] says whether node n has block i. A row stays empty until its node has a block.
   std::vector<std::vector<bool>> held_;

@@ -133,8 +133,8 @@ Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
-  // If the request for the RDMA keys fails, just return. The owner of link_ sees the error on its
-  // next request.
+  // Probing needs the node's RDMA keys. A failure to fetch them is not reported here, because the
+  // next request on link_ fails anyway.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -184,8 +184,8 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    // Record one byte of traffic, so that the next traffic report tells the node that its NIC
-    // works.
+    // Record one dummy byte, because the node learns that its NIC works only from reports of
+    // nonzero traffic.
     paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {

@@ -29,7 +29,7 @@ class RemoteMemory {
     std::string node;
     Fabrics fabrics;  // These UCX contexts come from Fabric::open_all().
     Home home;
-    Nanos timeout = 0;  // A probe of a path that has never worked waits at least this long.
+    Nanos timeout = 0;  // `timeout` is the minimum time allowed for a path's first connection.
     // If set, open() fails unless the remote node has an RDMA NIC. Nodes set this flag when they
     // copy blocks from each other.
     bool only_nics = false;
@@ -40,20 +40,20 @@ class RemoteMemory {
   ~RemoteMemory();
 
   // ---- probing the paths
-  // Starts the probes that are due. If `node` is given, they also check that the node can read this
-  // process's memory, as a put requires.
+  // Starts the RDMA probes that are due. If `node` is given, they also check that the node can read
+  // this process's memory, as a put requires.
   // REQUIRES: if `node` is not given, the connection passed to open() is still open and idle,
   // because it may be used to request the RDMA keys.
   void probe(const std::optional<Link::Wanted>& node);
-  // Waits until an RDMA path is up or all probes have failed. If the node is still registering its
-  // memory for RDMA, the timeout is extended once. If that is not enough, the call still succeeds,
-  // and blocks go over TCP until the node is ready.
+  // Waits until an RDMA path is up or all probes have failed. A timeout is not an error while the
+  // node is still registering its memory for RDMA: blocks then go over TCP until the node is ready.
   Io wait_for_path(Deadline wait, std::string* error);
   NetworkPaths& paths() { return paths_; }
   bool works() const { return !paths_.for_slices(Flow::kIn).empty(); }
   bool awaits_keys() const { return !has_keys_.load(); }
   std::string lanes() const;
-  // Returns pings that report each NIC's new traffic and failures, for the node's metrics.
+  // Returns the messages that report each NIC's traffic and failures since the last call. The node
+  // uses them for its metrics.
   std::vector<wire::Ping> take_updates();
 
   // ---- moving bytes
@@ -81,13 +81,13 @@ class RemoteMemory {
 
  private:
   struct Pair {
-    std::atomic<size_t> theirs{0};  // The path uses the node's NIC with this index.
+    std::atomic<size_t> theirs{0};  // `theirs` is the index of the remote NIC on this path.
     // mutex_ guards the fields below.
     std::thread probe;
     bool probing = false;
-    size_t probes = 0;  // This many probes have finished.
+    size_t probes = 0;  // `probes` counts the finished probes.
     std::string lanes;
-    std::string error;  // The error comes from the last probe.
+    std::string error;  // `error` says why the last probe failed.
     uint64_t reported_sent = 0, reported_received = 0;
   };
   RemoteMemory(Options options, Link& link, wire::Reach reach, wire::Reached node);
@@ -105,7 +105,7 @@ class RemoteMemory {
   const wire::Reach reach_;
   // The node's NIC list is never empty. If UCX chooses the NICs, it has one unnamed entry.
   const std::vector<wire::Nic> nics_;
-  const uint64_t blocks_;  // The pool starts at this address in the node's process.
+  const uint64_t blocks_;  // blocks_ is the pool's base address in the node's process.
   // If set, the node supports probes in which it reads this process's memory.
   const bool reads_back_;
   const size_t turn_ = random_id().low >> 1;

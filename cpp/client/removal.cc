@@ -40,8 +40,8 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
     blocking_.push_back(node.epoch);
     std::string& names = answer.result == Answer::kMayNotLast ? not_journaled : missing;
     names += (names.empty() ? "" : ", ") + node.address;
-    // Retry only if the obstacle may be temporary: the node may be shutting down or marking its SSD
-    // contents as stale, or a restarted node may be about to join.
+    // Retry only if the failure may be temporary, for example while the node shuts down or
+    // restarts.
     may_come = may_come && (can_defer || answer.result == Answer::kOtherProcess);
     remedy = can_defer ? "; call again after 30 s, and check the network from this host if "
                          "kvstore stat shows the node as healthy"
@@ -60,12 +60,12 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
 // Either the node sees the removal, or the client sees the node and retries.
 void Removal::finish(Nanos now) {
   step_ = Step::kDone;
-  // A clear need not be queued for offline nodes: when they return, they learn the new namespace
-  // version from the master.
+  // Clearing a namespace needs no follow-up for offline nodes. When they return, the master's new
+  // namespace version makes them drop their old blocks.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // No master answered, so the cached node list was used. Check that it is still current by
-    // comparing its hash with the membership hash that each node reported.
+    // No master answered, so the client's node list may be stale. Check it against the membership
+    // hash in each node's reply.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

@@ -7,10 +7,11 @@
 //      blocks from the others.
 //   4. Defer the operation for offline nodes: the master stores it until they return.
 //
-// The operation is deferred for nodes that the master no longer lists. If the master has durable
-// storage (master/member_records.h), it is also deferred for listed nodes whose process has ended.
-// A node that is merely unresponsive may still serve reads, so a block removal or clear fails while
-// that node is listed. An unpin is deferred even then.
+// A node counts as offline once the master drops it from the node list. With a persistent node list
+// (master/member_records.h), a node whose process has ended also counts as offline.
+//
+// An unresponsive node may still be serving reads, so removing or clearing blocks fails until the
+// master drops that node. An unpin succeeds, and is delivered to the node later.
 // Threads: an object belongs to one thread. It does no I/O, and callers pass the time.
 #pragma once
 
@@ -54,8 +55,8 @@ class Removal {
   Step step() const { return step_; }
   Nanos deadline() const { return deadline_; }
 
-  // Returns whether the next kList step asks the master. An unreachable master is not asked twice
-  // in a row.
+  // Returns whether to fetch the node list from the master or use the cached one. The cached list
+  // is used after a failed fetch.
   bool asks_master() const { return asks_master_; }
   void on_list(MemberList list, Nanos now);
 
@@ -64,9 +65,9 @@ class Removal {
     enum Result : uint8_t {
       kSilent,
       kApplied,
-      // The node applied the change, but a restart may undo it. Either the node cannot write its
-      // journal, or it was asked to unpin blocks while it was still restoring its pins after a
-      // restart.
+      // The node applied the change but could not persist it, so a restart may undo it. This
+      // happens if its journal is unwritable, or if an unpin arrives while it is restoring its
+      // pins.
       kMayNotLast,
       kNobodyListens,  // Every address of the node refused the connection.
       kOtherProcess,   // A different node process now answers at the address.
@@ -79,8 +80,8 @@ class Removal {
   // REQUIRES: there is one answer for each of targets(), in the same order.
   void on_answers(const std::vector<Answer>& answers, Nanos now);
 
-  // Returns the ids (epochs) of the offline nodes for which the master must store the operation
-  // until they return. The list may be empty.
+  // Returns the ids of the offline nodes, if any. The master must deliver the operation to them
+  // when they return.
   const std::vector<uint64_t>& to_defer_for() const { return to_defer_; }
   void on_deferred(const wire::Deferred& reply, Nanos now);
 
@@ -90,7 +91,7 @@ class Removal {
     asks_master_ = true;
   }
 
-  // Returns a fingerprint of the nodes that have applied the operation: the sum of their epochs.
+  // Returns a fingerprint of the set of nodes that have applied the operation.
   uint64_t applied_at() const { return applied_at_; }
 
   // The accessors below describe why the operation failed.
@@ -113,8 +114,8 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // reached_ has the nodes that need no further request, keyed by epoch. Each value is the node's
-  // hash of the cluster membership, or zero if it sent none.
+  // reached_ has an entry for each node that needs no further request. It maps the node's id to the
+  // membership hash in its reply, or to zero if there was none.
   std::map<uint64_t, uint64_t> reached_;
   std::map<uint64_t, std::string> away_;  // away_ maps each offline node's epoch to its address.
   std::set<uint64_t> deferred_;

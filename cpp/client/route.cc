@@ -22,8 +22,8 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
     if (beside_master) return {loopback(bound), wire::Route::kAtMaster};
     return {at(towards_master, bound)};
   }
-  // The node may listen on all IPv6 addresses but reach its master over IPv4, or the reverse. In
-  // that case, advertise one of this host's addresses in the family that the node listens on.
+  // The node may listen on IPv6 but reach its master over IPv4, or the reverse. Advertise a local
+  // address of the IP version that it listens on.
   for (const Address& bound : listen) {
     const std::string ip =
         is_wildcard(bound.host) ? own_ip(is_ipv6(bound.host), towards_master) : "";

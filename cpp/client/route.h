@@ -17,8 +17,9 @@ struct Advertised {
   wire::Route route = wire::Route::kDirect;
 };
 
-// Chooses among the addresses that a node listens on. `towards_master` is the IP address from which
-// it reaches its master. REQUIRES: `listen` is not empty.
+// Chooses which of its listening addresses a node advertises to clients. `towards_master` is the
+// local IP address of the node's connection to the master.
+// REQUIRES: `listen` is not empty.
 Advertised advertise(std::span<const Address> listen, const std::string& towards_master);
 
 // Parses "HOST:PORT,HOST:PORT". A unix socket path is not split at commas. On failure, returns an

@@ -5,11 +5,11 @@
 namespace kvstore {
 namespace {
 
-// Sends an unpin to one node. Nothing is sent if the pin has already ended with its session,
-// because a node older than wire version 5 would then release the block's persistent pin by
-// mistake. Time-limited pins outlive their session, so they are still unpinned.
+// Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
+  // A pin without a TTL ends with its session. Do not unpin it again, because a node older than
+  // wire version 5 would release the block's persistent pin instead.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
   if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation

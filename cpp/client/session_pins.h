@@ -1,6 +1,6 @@
-// SessionPins remembers on which nodes this client has pinned blocks for the duration of its
-// session. Unpinning such a block goes straight to those nodes, without the master. The block's
-// persistent pin, if it has one, is never released by mistake, even after the session is lost.
+// SessionPins tracks the pins that this client holds for the duration of its session. It sends each
+// unpin straight to the nodes that hold the pin, without asking the master. It never releases a
+// persistent pin.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -31,7 +31,7 @@ class SessionPins {
 
   struct Unpinned {
     size_t count = 0;
-    std::vector<BlockKey> others;  // This client has no pin on these keys.
+    std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
     Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
   // Releases the newest pin on each key. If a node does not answer and the `retries` flag is set,

@@ -20,12 +20,13 @@ class Speed {
   // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  // Records the start of a call. While one call retries a slow node, other calls keep avoiding it.
+  // Records the start of a call, so that only one call at a time tests whether a slow node has
+  // recovered.
   void begin(uint64_t bytes, Nanos now);
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
   // Records a finished call, and returns whether the node has become slow or has recovered. The
-  // `elsewhere` argument is how long such a call usually takes on other nodes, or 0 if unknown. It
-  // is ignored unless may_be_slow(took) is true.
+  // `elsewhere` argument is the usual duration on other nodes, or 0 if unknown. It is needed only
+  // if may_be_slow(took).
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
@@ -37,7 +38,8 @@ class Speed {
   mutable std::mutex mutex_;                // This mutex guards the members below.
   std::array<double, kSizes> ns_a_byte_{};  // Each size class has its own moving average.
   std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // A slow node counts as recovered only after a fast call in this size class or a larger one.
+  // slow_size_ is the size class of the calls that were slow. A fast call of a smaller size does
+  // not show that the node has recovered.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

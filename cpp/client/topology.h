@@ -1,6 +1,5 @@
-// This file uses sysfs to rank NICs by their distance from a GPU or from this process's CPU socket.
-// Clouds that hide PCIe switches show one root bus per switch, or describe them in NCCL's topology
-// file.
+// This file ranks NICs by their distance from a GPU or from this process's CPU socket. It reads the
+// PCIe topology from sysfs, or from NCCL's topology file on cloud VMs that hide their switches.
 // Threads: any thread may call. Every call reads the files again.
 #pragma once
 
@@ -13,7 +12,8 @@ namespace kvstore {
 struct Nearness {
   enum class By : uint8_t { kChoice, kSwitch, kBus, kSocket, kNothing };
   By by = By::kNothing;
-  // With nested PCIe switches, this counts the levels from the GPU up to the shared switch.
+  // switches_apart counts the PCIe levels between the GPU and the switch that it shares with the
+  // NIC.
   int switches_apart = 0;
   auto operator<=>(const Nearness&) const = default;  // A nearer NIC compares as less.
   const char* name() const;

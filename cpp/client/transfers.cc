@@ -107,8 +107,8 @@ void Transfers::work(Kind kind) {
 }
 
 void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
-  // Destroy the closure first, so that its keys and its hold on the caller's memory are released
-  // before any waiter wakes.
+  // Destroy the closure before waking any waiter, because it still holds references to the caller's
+  // memory.
   transfer->work = nullptr;
   transfer->finished = monotonic_now();
   {
@@ -117,7 +117,8 @@ void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
     running_.remove(transfer);
     finished_.push_back(transfer);
     transfer->done.store(true);
-    // Signal under the lock, or the signal could arrive after drain() has collected the transfer.
+    // Signal under the lock. Otherwise drain() could collect the transfer first, and the signal
+    // would cause a spurious wakeup.
     if (watched_.load()) finished_event_.signal();
   }
   finished_one_.notify_all();
@@ -174,7 +175,7 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  // Running the work here does not block: it sees the cancellation and only records the result.
+  // The transfer is cancelled, so its callback returns at once after recording that result.
   queued->work(*queued);
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);

@@ -39,9 +39,9 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // `prefix` identifies the prefix that a save appends to, and `end` identifies the prompt
-  // including the new blocks. If one save continues another that is still running, it waits
-  // briefly, so that it need not resend the prefix's keys (node/registered_prefixes.h).
+  // These ids identify a prompt before (`prefix`) and after (`end`) a save appends to it. They keep
+  // the saves of one prompt in order, so that each can reuse the key list that the previous one
+  // left on the node (node/registered_prefixes.h).
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -61,13 +61,12 @@ class Transfers {
  public:
   static constexpr size_t kFinishedMax = 65536;
 
-  // Each kind has its own queue and workers, so no kind waits behind another. A save pauses while
-  // loads are pending, but only during the first quarter of its timeout (at most
-  // timing.call.save_yield), so loads cannot starve it.
+  // Matches, loads and saves each have their own queue and workers. A save pauses while loads are
+  // pending. To avoid starvation, it pauses for at most a quarter of its timeout, capped at
+  // timing.call.save_yield.
   //
-  // A save becomes urgent when a thread waits for it, and moves to the front of its queue. While
-  // any save is urgent, saves do not pause for loads, because a paused save could occupy the worker
-  // that the urgent one needs.
+  // A save becomes urgent when a thread waits for it, and moves to the front of its queue. All
+  // saves then stop yielding to loads, so that a worker becomes free for the urgent one.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
@@ -81,8 +80,8 @@ class Transfers {
   // uncollected.
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Returns the limits for a transfer that is submitted now. If the `idle` flag is set, the timeout
-  // restarts whenever any transfer makes progress, so a long or queued transfer does not time out.
+  // Returns the limits for a background transfer. If the `idle` flag is set, the transfer times out
+  // only when none of the client's transfers is making progress.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
   // Moves an unfinished save to the front of its queue, and stops saves from pausing for loads.
   void hurry(Transfer& transfer);
@@ -97,8 +96,8 @@ class Transfers {
   void cancel_all();
   size_t num_unfinished() const;
 
-  // Returns a descriptor that is readable while finished transfers are uncollected. The descriptor
-  // is not signalled until this method has been called once.
+  // Returns a descriptor that is readable whenever drain() has transfers to return. Signalling
+  // starts with the first call to this method.
   int event_fd();
   int await_fd() const { return await_event_.fd(); }
   // Sets whether every finished transfer also signals await_fd().

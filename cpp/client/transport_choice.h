@@ -15,20 +15,20 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    // The node client and the cluster client share one session. End the client in use first, or
-    // destroying the other would close the session without notifying the server.
+    // End the active client first, so that it notifies the server. Both clients share one session,
+    // which the unused client's destructor would close silently.
     if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the transport now in use. For work that may trigger the first handshake, use call()
-  // instead. Grants and leases must be ended on the transport that created them.
+  // Returns the active transport. The first handshake may change it, so use call() for work that
+  // may have to connect. Grants and leases must be released on the transport that created them.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
-  // Returns the record of caller memory that transfers are using. It always belongs to first_,
-  // because the first handshake may switch transports while such memory is in use.
+  // Returns the registry of user buffers that transfers are using. Both transports use the same
+  // registry, so that no entry is lost when the client switches to the cluster transport.
   Loans& loans() const { return first_->loans(); }
 
-  // Returns work(transport). If the server turns out to be a master during this call, nothing has
-  // been transferred, and the work is repeated with the cluster client.
+  // Returns work(transport). If this call's handshake reveals that the server is a master, the work
+  // is rerun with the cluster client. That is safe, because the first attempt transferred nothing.
   template <class Work>
   auto call(const Work& work) const {
     while (true) {

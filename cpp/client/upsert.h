@@ -5,14 +5,13 @@
 //   3. Put the new values.
 //   4. Compare the values on all nodes, and start again for keys that conflict.
 //
-// If two writers put to different nodes, the later one sees both values in its final comparison and
-// retries, so readers end up with one value. The comparison must reach exactly the nodes on which
-// the keys were removed, because a node that left in between could return with the other writer's
-// value.
+// Concurrent upserts of one key may write to different nodes. The later writer sees both values
+// when it compares the nodes, and retries. It also retries if the set of nodes has changed, because
+// a node that left could return with the other value.
 //
-// Removing the keys costs a round trip to every node, so the first attempt skips that step if the
-// keys are new and no replica repair is pending. Every node must then answer in the final
-// comparison. UpsertIo supplies the I/O and the clock, so that the simulation runs the same steps.
+// Removing old values costs a round trip to every node. An upsert's first attempt skips that step
+// if the keys are new and no replica repair is pending. All nodes must then confirm that they hold
+// no conflicting value.
 #pragma once
 
 #include <algorithm>
@@ -28,15 +27,16 @@ struct UpsertView {
   bool any_held = true;
   // If set, no blocks are being copied between nodes to repair replicas or drain a node.
   bool quiet = false;
-  // If set, the masters do not store the membership, so a returning node relies on the upsert
-  // counter to detect that it has missed upserts.
+  // If set, the upsert must raise the counter in values/upsert_counter.h. When masters do not
+  // persist the node list, that counter is how a returning node detects missed upserts.
   bool needs_counter = false;
   // If set, this client has already raised the upsert counter on the current set of nodes.
   bool counter_raised = false;
 };
 
-// UpsertIo does the I/O of an upsert. Each call applies to the keys last passed to look(), and each
-// vector has one flag per key. An exception ends the upsert.
+// UpsertIo does the I/O of an upsert, and the simulation replaces it with a fake. Each call applies
+// to the keys last passed to look(), and each vector has one flag per key. An exception ends the
+// upsert.
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
@@ -45,9 +45,11 @@ class UpsertIo {
   virtual void check() = 0;
   // Removes the keys on every node, and returns which of them had a persistent pin.
   virtual std::vector<bool> remove() = 0;
-  // Returns false if the node list has changed since look(), because a node may have been missed.
+  // Raises the upsert counter on all nodes. Returns false if the node list has changed since
+  // look().
   virtual bool raise_counter() = 0;
-  // Stores and pins the new values, and returns which keys another writer had filled meanwhile.
+  // Stores the new values, and pins those marked in `pinned`. Returns which keys another writer had
+  // stored first.
   virtual std::vector<bool> put(const std::vector<bool>& pinned) = 0;
   // Returns for each key whether two nodes may hold different bytes.
   virtual std::vector<bool> compare() = 0;
@@ -97,9 +99,10 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
 }
 
 // Raises the upsert counter on all nodes (values/upsert_counter.h). The callback raises every
-// node's counter to at least `to`, and returns the highest value found. All nodes are first brought
-// to that value, since another client may have raised only some of them so far.
+// node's counter to at least `to`, and returns the highest value found.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
+  // Start from the highest counter, since the nodes may disagree while another client is raising
+  // it.
   const uint32_t from = std::max(1U, raise_at_all(1));
   for (uint32_t to = from; to <= from + 3; ++to) raise_at_all(to);
 }

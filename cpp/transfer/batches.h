@@ -29,14 +29,14 @@ struct PutRequest {
   Id attempt{};          // The session chooses the attempt id if this field is zero.
   std::string node{};    // A cluster client tries the node at this address first.
   uint8_t replicas = 1;  // The cluster should keep this many copies of each block.
-  // The prompt's first `omitted` keys are left out of `keys`, because the node remembers them from
-  // an earlier request (node/registered_prefixes.h). Only node-side code omits keys.
+  // `omitted` is the number of leading keys left out of `keys`, because the node has cached them
+  // (node/registered_prefixes.h). It is always zero on a client.
   size_t omitted = 0;
-  // If set, the caller has already sent the prefix's keys to the node, which remembers them under
-  // this id. Zero means that the node holds none of the prefix.
+  // If set, this is the id under which the node has cached the prefix's keys. Zero means that the
+  // node holds none of the prefix.
   std::optional<uint64_t> after{};
-  // This callback can cancel the put by returning false. NodeClient calls it before sending any
-  // block bytes, if possible while waiting for the node to reserve slots.
+  // NodeClient calls this callback before sending any block data, and cancels the put if it returns
+  // false. Where possible, the call overlaps with the Reserve round trip.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -60,8 +60,8 @@ struct GrantBatch {
   Id id;
   uint32_t version = 0;
   Nanos deadline = kNever;
-  // This flag is true if the block just before the put's new blocks is stored, or if there is no
-  // such block.
+  // parent_held is true if the prompt's preceding block is stored, or if the put starts at the
+  // beginning of the prompt.
   bool parent_held = false;
   bool chain = true;
   uint64_t part_bytes = 0;
@@ -72,10 +72,10 @@ struct GrantBatch {
   // policy, and for retries while the put waits for space.
   std::vector<BlockKey> skipped;
   size_t skipped_depth = 0;  // skipped[0] is the block at this position in the prompt.
-  // put_at is the BatchClock time of the put. The blocks' last-access times can be older, because
-  // blocks appended to a long prompt inherit the time of its prefix.
+  // put_at is the BatchClock time of the put, used to order it against removals of the same keys.
+  // It can be later than the blocks' last-access times.
   uint64_t put_at = 0;
-  uint32_t writing = 0;   // This many writers are filling the batch's slots.
+  uint32_t writing = 0;   // `writing` counts the writers that are filling the slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.
 
   bool lacks_room() const { return std::ranges::count(statuses, Status::kOutOfSpace) > 0; }
@@ -112,8 +112,8 @@ struct LeaseBatch {
   LeaseKind kind = LeaseKind::kCopying;
   Nanos deadline = kNever;
   std::vector<std::optional<Found>> items;
-  // The blocks at these indices are stored on SSD and were not leased, so the client must request
-  // them again (get_in_steps.h).
+  // `deferred` has the indices of the blocks that are still on SSD. The client must request them
+  // again (get_in_steps.h).
   std::vector<uint32_t> deferred;
   uint64_t bytes = 0;
   uint32_t reading = 0;

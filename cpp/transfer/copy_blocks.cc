@@ -21,23 +21,24 @@ constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // By default the kernel maps this many bytes on one read page fault (fault-around).
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// A strided read that is not aligned to checksum boundaries verifies whole blocks in scratch
-// memory, this many bytes at a time.
+// kScratchBytes is the size of the scratch buffer for unaligned strided reads, which must read
+// whole blocks to verify their checksums.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
-// A Unit of work covers bytes [first, end) of a block, repeated `count` times at `stride`.
+// A Unit is one task for a copy thread: bytes [first, end) of a block. In a strided read, it covers
+// `count` such ranges, `stride` bytes apart.
 struct Unit {
   size_t item;
   uint64_t first;
   uint64_t end;
-  uint64_t offset;  // The unit's bytes start at this offset within the caller's data for the block.
+  uint64_t offset;  // `offset` is the position of these bytes in the caller's block.
   uint64_t count = 1;
   uint64_t stride = 0;
   bool done = false;
 };
 
-// Splits a block's byte range into units of work for the copy threads, at checksum boundaries.
-// Several short pieces of a strided range share one unit.
+// Splits a block's byte range into tasks for the copy threads, aligned to checksum boundaries.
+// Short strided pieces are batched into one task.
 void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_bytes,
                std::vector<Unit>* units) {
   const uint64_t ranges = range.num_ranges(length);
@@ -63,9 +64,9 @@ void enter_by_reading(std::span<const uint8_t> memory) {
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
 }
 
-// Prefetches the first cache lines of each page. That triggers the hardware prefetcher, which reads
-// the rest while the CPU is still copying earlier data. Loads into a paged KV cache measured over
-// 10% faster. Prefetching an invalid address is harmless.
+// Prefetches the first cache lines of each page, which makes the hardware prefetcher read the rest.
+// This speeds up loads into a paged KV cache by over 10%. Prefetching an invalid address is
+// harmless.
 [[gnu::always_inline]] inline void prefetch_page_starts(const uint8_t* memory, size_t bytes) {
   for (size_t page = 0; page < bytes; page += 4096) {
     for (size_t line = 0; line < 1536; line += 64) __builtin_prefetch(memory + page + line, 0, 2);
@@ -94,9 +95,9 @@ class Pieces {
   MemoryCursor theirs_;
 };
 
-// The Gathered class copies finely fragmented memory through a buffer that stays in the CPU cache.
-// The buffer spans several checksummed parts of a block, so that interleaved attention heads can be
-// read in address order. That measured 1.4 times as fast as copying each part separately.
+// The Gathered class copies finely fragmented memory through a small buffer that stays in the CPU
+// cache. Interleaved attention heads can then be read in address order, which is 1.4 times as fast
+// as copying them separately.
 template <Direction direction>
 class Gathered {
  public:
@@ -135,7 +136,7 @@ class Gathered {
   }
 
   MemoryCursor theirs_;
-  uint64_t left_;  // This many bytes remain after those in the buffer.
+  uint64_t left_;  // left_ counts the bytes that have not yet entered the buffer.
   size_t at_ = 0;
   size_t end_ = 0;
   alignas(64) std::array<uint8_t, size_t{32} << 10> buffer_;
@@ -199,8 +200,8 @@ bool is_short(std::span<const Unit> units) {
   return bytes < kAloneBytes;
 }
 
-// Hands the units to the copier's threads in batches of about kBatchBytes. Without batching,
-// updating the shared counter and reading the clock cost half as much as copying a 4 KiB block.
+// Hands work to the copy threads in batches of about kBatchBytes. Without batching, scheduling
+// overhead adds 50% to the cost of copying a 4 KiB block.
 void run_in_batches(Copier& copier, std::span<Unit> units, uint64_t bytes,
                     const std::function<void(std::span<Unit>)>& work) {
   const size_t step =

@@ -27,27 +27,26 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0, const std::vector<bool>& done = {});
 
-// The next two functions compute checksums on the CPU for blocks that a GPU copies. The `some`
-// argument lists the block indices. checksum_slots() records the checksums for a put.
-// find_corrupt() returns the blocks that fail verification, and checks whole blocks if `range` is
-// not aligned to checksum boundaries.
+// Computes and records the checksums of blocks that a GPU has written. The `some` argument lists
+// the block indices.
 void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     std::span<const size_t> some, ByteRange range);
+// Returns which of the given blocks fail their checksums. Whole blocks are checked if `range` is
+// not aligned to checksum boundaries.
 std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
                                  std::span<const std::optional<Found>> items,
                                  std::span<const size_t> some, ByteRange range);
 
 // read_range() reads a byte range of all leased blocks through the `read` callback. Set `strides`
-// if the callback accepts strided ranges that are aligned to checksum boundaries. For other strided
-// ranges, whole blocks are read and verified in scratch memory, and the requested bytes are copied
-// from there.
+// if the callback supports checksum-aligned strided ranges. Unsupported ranges are handled by
+// reading whole blocks into scratch memory.
 // REQUIRES: for blocks on a GPU, `read` accepts any strided range.
 using ReadLeased = std::function<GetOutcome(size_t first, const Memories& blocks, ByteRange)>;
 GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRange range,
                       bool strides, const ReadLeased& read);
 
-// Finds the first destination in `blocks` that is too small for the read, and returns its index and
-// the size needed. blocks[0] is the destination of the leased block at index `first`.
+// Checks that the destinations are large enough for the leased blocks from index `first` on. If one
+// is too small, returns its index and the size needed.
 std::optional<std::pair<size_t, uint64_t>> find_too_small(const LeaseBatch& leases, size_t first,
                                                           const Memories& blocks, ByteRange range);
 

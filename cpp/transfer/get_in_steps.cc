@@ -7,15 +7,14 @@ namespace {
 
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
-// One request promotes at most 1/kStepPoolShare of the DRAM pool from SSD, so that a get's
-// concurrent requests use at most half of the pool.
+// Each SSD request is limited to a fraction of the DRAM pool, so that all concurrent requests of a
+// get use at most half of the pool.
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
-// A node with a larger DRAM pool gets larger SSD read requests. Such a host probably has many disks
-// and GPUs, and larger requests keep them busy with fewer threads.
+// SSD read requests grow with the node's DRAM pool, because a large host probably has more disks
+// and GPUs to keep busy.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
-// A get stops retrying once the node has had no free DRAM for this long. Ordinary reads would have
-// finished by then, so the memory must be held by pins or zero-copy views, and waiting will not
-// help.
+// A get from SSD gives up once the node has had no free DRAM for this long. The memory is then held
+// by long-lived pins or zero-copy views, so waiting will not help.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
@@ -77,8 +76,8 @@ class Steps {
     return items;
   }
 
-  // Merges the result of one request. Returns false if the node has again left all its blocks on
-  // SSD.
+  // Merges the result of one request. Returns false if all the requested blocks are still waiting
+  // on SSD.
   bool take(std::span<const size_t> items, const GetOutcome& got) {
     const std::lock_guard lock(mutex_);
     const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
@@ -104,7 +103,7 @@ class Steps {
   std::mutex mutex_;  // This mutex guards the members below.
   GetOutcome& outcome_;
   std::set<size_t> left_;
-  // Blocks that are still unread on SSD when the get ends receive this status.
+  // rest_ is the status for any blocks that are still on SSD when the get ends.
   Status rest_ = Status::kMiss;
   Nanos stalled_at_ = kNever;
   std::exception_ptr failure_;
@@ -120,8 +119,8 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// Marks the get's blocks as used once more. They have already been read, so an unresponsive node is
-// not worth a long wait.
+// Marks all the get's blocks as used, to restore their eviction order. The timeout is short,
+// because the data has already been read.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();

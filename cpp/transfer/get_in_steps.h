@@ -20,10 +20,9 @@ namespace kvstore {
 // CallLimits::ssd_bytes_max can receive it.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// WholeGet protects the eviction order when one get reads from SSD in several requests. Before the
-// reads, it marks all keys as used, so that promoting the early blocks does not push the later ones
-// off the SSD. Afterwards it marks them again, so that the prompt's suffix is evicted before its
-// prefix.
+// WholeGet marks all of a get's blocks as used before and after a read from SSD that takes several
+// requests. Marking them before protects the unread blocks from eviction. Marking them after
+// ensures that the prompt's suffix is evicted before its prefix.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;

@@ -10,8 +10,8 @@
 namespace kvstore {
 namespace {
 
-// One request covers up to this many bytes. Even a large request does not trigger the no-progress
-// timeout, because progress is recorded after each GPU copy within it.
+// kGpuChunkBytes is the maximum size of one request. It can be this large because each GPU copy
+// within a request restarts the idle timeout.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
 // idle between copies.
@@ -19,8 +19,8 @@ constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-// Returns whether this GPU can access the extents directly. Page-locked memory is not enough: the
-// pool may have been locked for another GPU, so this GPU must also have passed its self-test.
+// Returns whether this GPU can access the extents directly. The memory must be page-locked or on
+// the GPU, and this GPU must have passed its direct-access self-test.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
@@ -195,8 +195,8 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-// A node may report blocks on SSD as missing if it lacks the DRAM or time to promote them all. A
-// large get therefore requests the missing blocks again, as long as each attempt returns some.
+// A large get retries its misses for as long as it makes progress. They may be SSD blocks that the
+// node lacked the DRAM or time to load.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);
@@ -208,7 +208,8 @@ GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& li
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
       const GetOutcome got = get(pick(keys, asked), targets, limits);
-      // Before wire version 5, a node reports a miss for SSD blocks for which it has no DRAM yet.
+      // A node older than wire version 5 reports an SSD block as a miss if it has no free DRAM to
+      // load it into.
       ItemList missed;
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);

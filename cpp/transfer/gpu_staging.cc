@@ -9,9 +9,9 @@
 namespace kvstore {
 namespace {
 
-// Chunks must be large enough to hide the cost of starting a GPU copy, and the maximum size is
-// enough to keep four connections busy. Progress is recorded once per chunk, so calls with a short
-// no-progress timeout use the minimum size.
+// These constants bound the size of a staged chunk. Large chunks amortise the cost of starting a
+// GPU copy and keep four connections busy. Calls with a short idle timeout use small chunks,
+// because each chunk must finish within that timeout.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
 constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
@@ -99,8 +99,8 @@ class Staging {
   std::optional<StagedChunk> ahead_;
 };
 
-// Returns which of a put's blocks are already stored and need not be copied off the GPU. Those
-// blocks are also marked as used, as a put would do, which confirms that they still exist.
+// Returns which of a put's blocks are already stored and need not be copied off the GPU. Like a
+// put, it marks those blocks as recently used.
 std::vector<bool> find_held(Transport& transport, const PutRequest& request) {
   const KeySpan keys = request.keys.subspan(request.skip);
   std::vector<bool> none(keys.size());

@@ -8,8 +8,8 @@ namespace {
 // One request may cover this many blocks, summed over all KV groups.
 constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;
 
-// A Guess lists blocks that may have been written with tensor-parallel size `size`. `keys` are the
-// keys of rank 0.
+// A Guess is a tensor-parallel size with which some blocks may have been written. `keys` has rank
+// 0's keys for that size.
 struct Guess {
   std::vector<BlockKey> keys;
   uint16_t size;
@@ -20,8 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// Filters the candidate blocks by which tensor-parallel ranks have stored them. If `first` is set,
-// rank 0 is required. Otherwise all the other ranks are required.
+// Returns the candidate blocks whose tensor-parallel shards are stored. It checks rank 0 if `first`
+// is set, and all other ranks otherwise.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -47,9 +47,9 @@ std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBl
   return whole;
 }
 
-// Finds out with which tensor-parallel size each block was written, if that is still unknown. The
-// first guess for which all ranks have stored the block wins. Rank 0 is checked first, to rule out
-// most guesses cheaply.
+// Finds the tensor-parallel size that each block was written with, by trying the candidate sizes in
+// order. A size matches if all its ranks have stored the block. Rank 0 is checked first, which
+// rules out most sizes cheaply.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
   std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
@@ -94,7 +94,7 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find) {
   std::vector<wire::Writers> all;
-  size_t reached = 0;  // The first KV group has matched this many of the prompt's keys.
+  size_t reached = 0;  // `reached` is the first KV group's match length, in keys.
   for (const wire::Group& group : groups) {
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
     std::vector<uint16_t>& writers = all.emplace_back().sizes;
@@ -124,8 +124,8 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// The first KV group is looked up under every accepted tensor-parallel size. To save lookups, the
-// other groups try only their preferred size and the sizes found for the first group.
+// To save lookups, only the first KV group is looked up under every tensor-parallel size. The other
+// groups try the sizes that had hits, plus their own preferred size.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;

@@ -14,12 +14,13 @@ bool fits_message(KeySpan chain, std::span<const wire::Group> groups);
 std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Shard shard,
                                     size_t first = 0, size_t end = SIZE_MAX);
 
-// writers_of_groups() runs the `find` callback for each KV group. For each block from index `first`
-// on, the callback stores the writer's tensor-parallel size, or zero for a miss. If `is_prefix` is
-// set, it may stop at the first miss. Only the first group's results must be ready when the
-// callback returns.
+// A FindWriters callback looks up one KV group's blocks from index `first` on. For each block, it
+// outputs the writer's tensor-parallel size, or zero for a miss. If `is_prefix` is set, it may stop
+// at the first miss.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
+// Runs the `find` callback for each KV group. The callback must fill in the first group's results
+// immediately, but may batch the other groups for later.
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find);

@@ -45,8 +45,8 @@ void ReadCounts::matched(Keys keys, size_t hits) {
     const Entry entry = entry_of(key);
     entry.set(std::min(entry.times + 1, kTimesMax));
   }
-  // The remaining keys were counted as misses. Forget any earlier hits on them, or a get that fails
-  // to find them would also be counted as a failed read.
+  // Forget earlier hits on the keys that have now missed. Otherwise one lost block could be counted
+  // both as a miss and as a failed read.
   for (const BlockKey& key : keys.subspan(hits)) {
     if (const Entry entry = entry_of(key); entry.times > 0) entry.set(0);
   }

@@ -1,6 +1,5 @@
-// ReadCounts collects the hit statistics that only the client knows. A server counts prefix matches
-// itself. It cannot tell when the application uses another call, such as exists(), as its cache
-// lookup, or when reading a matched block later fails.
+// ReadCounts collects the hit statistics that a server cannot see. These are cache lookups made
+// through calls such as exists(), and blocks that matched but then could not be read.
 //
 // A matched block is called "awaited" until the first attempt to read it.
 // Threads: all methods are thread-safe.
@@ -24,15 +23,15 @@ class ReadCounts {
 
   // Records a match that the server has already counted. The first `hits` keys were found.
   void matched(Keys keys, size_t hits);
-  // Counts a lookup that the server has not counted. Any status but kMiss is a hit. If the `chain`
-  // flag is set, only the hits before the first miss count. Unless `were_read` is set, the hits are
-  // remembered, so that a later failure to read them can be counted.
+  // Counts a lookup that the server has not counted. Any status but kMiss is a hit. The `chain`
+  // flag counts only the hits before the first miss. Set `were_read` if the lookup also read the
+  // blocks.
   void looked_up(Keys keys, Statuses statuses, bool chain, bool were_read);
 
   // Counts matched blocks that could not be read. Only the first read after a match counts.
   void read(Keys keys, Statuses statuses);
-  // Returns which of the leased blocks were matched earlier and are still unread; pass the result
-  // to read_leased(). A matched block that could not be leased is counted as having vanished.
+  // Counts the blocks that matched earlier but could not be leased. Returns flags for the matched
+  // blocks that were leased; pass them to read_leased().
   std::vector<bool> leased(Keys keys, const std::vector<bool>& is_leased);
   // Counts failed reads of leased blocks. A block that is read in several calls counts at most
   // once.

@@ -156,7 +156,8 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     const CallLimits own = left.for_chunk();
     PutOutcome done = put_chunk(chunk, first, end, own);
     Status rest = done.statuses.back();
-    // If the previous chunk has already been evicted, the pool cannot hold the whole prompt.
+    // Stop if this put's previous chunk has already been evicted, which shows that the prompt does
+    // not fit into the pool.
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
@@ -164,7 +165,8 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (rest <= Status::kMiss) limits.note_progress();
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
-      left.waits = false;  // Later blocks may fit, but they do not wait for room.
+      // The pool is full, so try the remaining blocks without waiting for space.
+      left.waits = false;
       continue;
     }
     if (rest <= Status::kExists || rest == Status::kCorrupt) {

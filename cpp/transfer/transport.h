@@ -39,8 +39,8 @@ using Memories = std::vector<BlockMemory>;  // Each element is the caller's memo
 
 // The Traffic struct holds the state that all background transfers of one client share.
 struct Traffic {
-  std::atomic<uint32_t> loads{0};  // This many loads are queued or running.
-  // This many unfinished saves have priority, because a thread has waited for them.
+  std::atomic<uint32_t> loads{0};  // `loads` counts the queued and running loads.
+  // urgent_saves counts the unfinished saves that a caller has waited for.
   std::atomic<uint32_t> urgent_saves{0};
   std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
@@ -54,17 +54,17 @@ struct CallLimits {
   bool waits = true;           // If set, a put waits for space until the deadline.
   Traffic* traffic = nullptr;  // `traffic` must be set if yield_until or idle_timeout is.
   Nanos yield_until = 0;       // Until this time, a save pauses while loads are pending.
-  Nanos idle_timeout = 0;      // If set, the deadline is this long after the last progress.
-  // If not zero, a get promotes blocks from SSD only if they total at most this many bytes and DRAM
-  // is free. Otherwise the blocks are left for follow-up requests (get_in_steps.h).
+  Nanos idle_timeout = 0;      // If not zero, the call times out after this long without progress.
+  // If not zero, this limits how many bytes one request may load from SSD. If the blocks exceed the
+  // limit or DRAM is full, they are left for follow-up requests (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
-  WholeGet* whole_get = nullptr;  // All chunks of one user-level get share this object.
+  WholeGet* whole_get = nullptr;  // When a get is split into chunks, they all share this object.
 
-  // Returns the limits for copying into granted slots. A deadline that has already passed is
-  // extended by timing.call.late_commit.
+  // Returns the limits for copying into reserved slots. If the deadline has already passed, the
+  // copy gets a short grace period (timing.call.late_commit).
   CallLimits for_copy() const;
-  // Returns the limits for a chunk that starts now. If the call has a no-progress timeout
-  // (idle_timeout), it is converted to a fixed deadline.
+  // Returns the limits for a chunk that starts now, with any idle timeout converted to a fixed
+  // deadline.
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
@@ -89,8 +89,8 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// Returns true once a put has spent a quarter of its timeout waiting for blocks to be written to
-// SSD. The put then frees DRAM by dropping blocks instead.
+// Returns true once a put has spent a quarter of its timeout waiting for evicted blocks to be
+// written to SSD. From then on, evicted blocks are discarded, which frees DRAM faster.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
@@ -134,8 +134,8 @@ struct PutOutcome {
   bool visible = true;
   uint32_t replicas = 1;       // At least this many nodes hold each block.
   std::string device_error{};  // This message is empty unless the GPU failed.
-  std::string node{};          // In a cluster, the node at this address took the first copy.
-  NodeLoad load{};             // A remote node reports how full it is after the put.
+  std::string node{};  // In a cluster, `node` is the address of the node with the first replica.
+  NodeLoad load{};     // `load` says how full a remote node is after the put.
   // Marks the blocks that were waiting for room as cancelled.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
@@ -149,8 +149,8 @@ struct GetOutcome {
   }
   std::vector<Status> statuses;
   std::vector<uint64_t> bytes;
-  // If a destination is too small, nothing is read, and this pair has its index and the size
-  // needed.
+  // too_small has the index and required size of a destination buffer that is too small. Nothing is
+  // read in that case.
   std::optional<std::pair<size_t, uint64_t>> too_small;
   // If set, the lease ended before the read finished. The node may still be healthy.
   bool revoked = false;
@@ -161,20 +161,17 @@ struct GetOutcome {
   }
   // Copies one chunk's results into this outcome, starting at block index `first`.
   void merge(size_t first, const GetOutcome& part);
-  // Copies a single result: entry `item` of the chunk's outcome becomes entry `block` of this one.
+  // Copies the result at index `item` of `part` to index `block` of this outcome.
   void merge(size_t block, const GetOutcome& part, size_t item);
 };
 
 struct Matched {
-  size_t blocks = 0;   // This many leading blocks are stored.
-  size_t on_disk = 0;  // This many of the matched blocks are in the SSD tier.
+  size_t blocks = 0;   // `blocks` is the length of the stored prefix.
+  size_t on_disk = 0;  // on_disk counts the matched blocks that are on SSD.
   // In a cluster, each entry has a node's address and the number of leading blocks that it holds.
   std::vector<std::pair<std::string, size_t>> by_node;
 };
 
-// kUnkeep (wire version 4) releases only a persistent pin. kUnpinOwn (version 5) releases only a
-// pin of the caller's session. kPrefetchLater (version 5) queues the blocks for background
-// promotion (node/prefetcher.h).
 enum class KeyOperation : uint8_t {
   kRemove,
   kTouch,
@@ -182,8 +179,11 @@ enum class KeyOperation : uint8_t {
   kUnpin,
   kKeep,
   kPrefetch,
+  // kUnkeep releases only a persistent pin. It needs wire version 4.
   kUnkeep,
+  // kUnpinOwn releases only a pin held by the caller's session. It needs wire version 5.
   kUnpinOwn,
+  // kPrefetchLater loads blocks from SSD in the background. It needs wire version 5.
   kPrefetchLater
 };
 
@@ -197,8 +197,8 @@ struct Removed {
   size_t count = 0;
   // Each key has one byte of flags (see wire::Applied). Nodes before wire version 4 return none.
   std::vector<uint8_t> results{};
-  // In a cluster, this is a fingerprint of the nodes that removed the blocks: the sum of their
-  // epochs.
+  // In a cluster, `reached` is a fingerprint of the set of nodes that removed the blocks. It is the
+  // sum of their random ids (epochs).
   uint64_t reached = 0;
 };
 class AllNodes;  // client/all_nodes.h defines this class.
@@ -235,8 +235,7 @@ class Endpoint {
   virtual uint64_t pool_bytes() = 0;
   virtual uint64_t view_bytes_max() = 0;
   virtual Loans& loans() = 0;
-  // Announces that calls will pass blocks on this GPU, so that pools on this host are page-locked
-  // in advance. All calls accept GPU blocks (BlockMemory::gpu).
+  // Prepares for transfers to and from this GPU by page-locking the pools on this host.
   // REQUIRES: Device::prepare() has succeeded.
   virtual void use_gpu(const Device& device) = 0;
   // Describes how GPU blocks are transferred. The text is empty before use_gpu().
@@ -245,11 +244,11 @@ class Endpoint {
   // Marks this client as a prefill engine: from now on, the blocks that it gets or puts are
   // expected to be read soon by a decode engine.
   virtual void begin_handovers() = 0;
-  // Asks servers older than wire version `before_wire` to evict this client's blocks by LRU instead
-  // of the adaptive policy. A client needs this if it stores a prompt as several block sequences
-  // that are only useful together, such as one per KV group.
+  // Asks servers older than the given wire version to evict this client's blocks by LRU. Use it if
+  // a prompt is stored as several block sequences, such as one per KV group, which those servers'
+  // adaptive policy would evict independently.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
-  // Sets how many tokens one matched key represents.
+  // Sets the number of tokens per block, for the hit statistics.
   virtual void set_block_tokens(uint32_t tokens) = 0;
   virtual void wake() = 0;  // Makes sleeping calls check `cancelled` again.
   virtual void end() = 0;
@@ -297,8 +296,8 @@ class GetCalls {
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                           const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
-  // Turns the leases into zero-copy views. Returns false if that would exceed the limit on viewed
-  // bytes, or if the leases have ended.
+  // Turns the leases into zero-copy views. Returns false if the leases have ended, or if views
+  // would then hold too much of the pool.
   virtual bool make_view(LeaseBatch& leases) = 0;
   virtual std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) = 0;
   virtual std::vector<Status> verify(LeaseBatch& leases) = 0;  // Checks each block's checksums.
@@ -314,8 +313,8 @@ class KeyCalls {
   // tensor parallelism, a block counts only if it is stored for every rank.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
-  // Works like exists(), for a scheduler that uses it in place of match(). It also refreshes
-  // version(), and throws system_error if no server can be reached.
+  // Returns which keys are stored, for use in a scheduler. Unlike exists(), it also refreshes the
+  // namespace version. Throws system_error if no server can be reached.
   virtual std::vector<bool> match_each(KeySpan keys) = 0;
   // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). Throws system_error if
   // no server can be reached.
@@ -336,8 +335,8 @@ class KeyCalls {
   virtual Removed remove(KeySpan keys) = 0;
   virtual AllNodes* all_nodes() = 0;  // Returns null unless the store is a cluster.
   // Asks a cluster to copy the blocks to the given node. If `node` is empty, the cluster creates
-  // any missing replicas instead. Waits at most until the deadline, and returns how many blocks
-  // have the requested copies.
+  // any missing replicas instead. Returns how many blocks have the requested copies by the
+  // deadline.
   virtual size_t replicate(KeySpan keys, const std::string& node, const CallLimits& limits) = 0;
 };
 
@@ -348,7 +347,8 @@ class KeyCalls {
 class AdminCalls {
  public:
   virtual ~AdminCalls() = default;
-  // Raises the namespace's version by one, or to `to` if that is not zero. Returns the version.
+  // Drops all the namespace's blocks by raising its version, and returns the new version. The
+  // argument is the version to set, or zero for the next one.
   virtual uint32_t clear(uint32_t to) = 0;
   virtual std::vector<Listed> list() = 0;
   virtual UsageReport usage() = 0;
@@ -364,14 +364,14 @@ class Transport : public Endpoint,
                   public KeyCalls,
                   public AdminCalls {
  public:
-  // The code that runs a user's lookups and reads must report them to read_counts.
+  // The transport does not update read_counts itself. Its callers must record the user's lookups
+  // and reads there.
   ReadCounts read_counts{*this};
 };
 
 // ---- calls in chunks
 
-// A call with a no-progress timeout restarts that timeout each time it has moved this many bytes of
-// host memory.
+// A transfer of host memory restarts its idle timeout each time it has moved this many bytes.
 inline constexpr uint64_t kProgressBytes = uint64_t{16} << 20;
 
 // Returns the end index of the chunk that starts at block `first`. The chunk has as many blocks as
@@ -391,8 +391,8 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
   for (const size_t i : wanted) picked.push_back(all[i]);
   return picked;
 }
-// Returns a request that puts only blocks [first, end). All earlier keys become its prefix, for
-// which no bytes are sent.
+// Returns a request that writes only blocks [first, end), and treats the earlier blocks as its
+// stored prefix.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
 // put_in_chunks() sends each chunk as a separate put, so that a timeout does not lose earlier
@@ -404,7 +404,8 @@ using PutChunk =
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
-// A Fetch callback fills a call's blocks from index `first` on, like GetCalls::get() or read().
+// A Fetch callback reads one chunk of a get into `blocks`. `first` is the index of the chunk's
+// first block.
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
 // get_in_chunks() reads one chunk after another, and stops early on timeout or cancellation.
@@ -412,7 +413,8 @@ using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLi
 GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
                          const GetChunk& get_chunk);
 
-// Removing or clearing blocks throws NotJournaled if a restart of the node could bring them back.
+// NotJournaled is thrown when a node has removed blocks but could not persist the removal, so a
+// restart could bring them back.
 struct NotJournaled : std::system_error {
   explicit NotJournaled(const std::string& nodes = "")
       : std::system_error(
