@@ -17,8 +17,8 @@ class EvictionOrder {
   // The adaptive policy keeps three eviction lists: blocks without an eviction hint, blocks with a
   // hint, and blocks that a decode engine has yet to read (planned_order.h).
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
-  // Returns the time one minute ago. A block that has waited since then for a decode engine to read
-  // it loses its protection from eviction.
+  // Returns the time one minute ago. Blocks that wait for a decode engine are protected from
+  // eviction only if they were accessed after that time.
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
@@ -41,17 +41,16 @@ class EvictionOrder {
     uint32_t stripe = 0;
     unsigned list = 0;
   };
-  // Returns the next block to evict from a size class, preferring one last accessed before `limit`.
-  // Blocks that a decode engine has yet to read are chosen last, unless they make up more than half
-  // of the size class.
+  // Returns the next block to evict from a size class, preferring blocks older than `limit`. Blocks
+  // that wait for a decode engine are evicted last, unless they fill over half of the size class.
   Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {
     return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;
   }
-  // Checks, now that the stripe is locked, that the victim can still be evicted, and returns its
-  // id. Returns kNotHere if the block was just accessed, or is leased or pinned. A leased or pinned
-  // block is also taken off its eviction list until it is released.
+  // Rechecks an eviction candidate under the lock, and returns its id. Returns kNotHere if the
+  // block was just accessed or is in use (leased or pinned). A block in use also leaves its
+  // eviction list until it is released.
   uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
   Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
   struct FrameUse {

@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// Retained blocks are kept in a list sorted by access time, and inserting far from its newest end
-// is slow. A block older than this many microseconds is therefore inserted as if just accessed.
+// When the eviction plan decides to keep a block, an access time older than this many microseconds
+// is reset to now. This avoids a slow insert into the middle of a list sorted by access time.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -72,9 +72,8 @@ void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool
   evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
-// Takes a block off the evict-first queues. A tenant with a quota has its own queue, and all other
-// tenants share one. Both queues are checked, because the quota may have been added or removed
-// since the block was queued.
+// Removes a block from the evict-first queue. The block may be in its tenant's queue or in the
+// shared queue, depending on whether the tenant had a quota at the time, so both are checked.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
@@ -100,8 +99,8 @@ void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// Grace periods, which protect new blocks from eviction, are numbered in commit order. Other puts
-// may have committed since this put began, so its blocks get their final number here.
+// Protects the put's blocks from eviction once more, so that their grace period counts from this
+// commit rather than from the start of the put.
 void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
                            uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
@@ -113,7 +112,7 @@ void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& sp
   try {
     advance_grace(bytes, clock_.current());
   } catch (const std::bad_alloc&) {
-    return;  // The put has succeeded anyway; its blocks just stay protected for longer.
+    return;  // Ignoring the error is safe: blocks merely stay protected from eviction for longer.
   }
 }
 
@@ -128,7 +127,7 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
     const LockedEntry found = stripes_.lock_entry(ref);
     if (marks_[found.stripe][found.id].deferred) stamp = order_.stamp_of(found.stripe, found.id);
   }
-  // A prompt's later blocks have older access times, so sorting makes them the first to be evicted.
+  // Sort oldest first, so that the blocks are queued for eviction in LRU order.
   std::ranges::sort(ended);
   for (const auto& [stamp, ref] : ended) {
     const LockedEntry found = stripes_.lock_entry(ref);
@@ -138,14 +137,14 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Applies a block's evict-first hint again when its grace period (the protection that follows a
-// put) begins or ends. The hint has no effect during that period.
+// Reapplies a block's evict-first hint. Such a hint is suspended for a short grace period after a
+// put, so call this when that period begins or ends.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {
     set_evict_first(stripe, id, true);
   } catch (const std::bad_alloc&) {
-    return;  // Without its hint, the block is simply evicted by age.
+    return;  // Losing the eviction hint is harmless, because the block is still evicted by age.
   }
 }
 

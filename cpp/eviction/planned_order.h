@@ -47,54 +47,50 @@ class PlannedOrder {
   bool on() const { return on_; }
 
   // ---- called by BlockTable
-  // Allocates the eviction state of a new entry in advance, so that exempt() need not allocate. May
-  // throw bad_alloc.
+  // Preallocates a new block's eviction state, so that exempt() cannot fail. May throw bad_alloc.
   void make_room(const LockedStripe& stripe, uint32_t id);
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // Protects the block from eviction for a short grace period, as if it belonged to the next put
-  // that commits.
+  // Protects the block from eviction until shortly after the next put commits.
   void protect(const LockedStripe& stripe, uint32_t id);
-  // A put briefly protects its new blocks from eviction, along with the first prefix_bytes_max_
-  // bytes of their prompt. Returns whether this block lies within those bytes. The limit does not
-  // apply to a client's explicit touch, which counts as a put of every touched block.
+  // Returns whether the block is within the first prefix_bytes_max_ bytes of its prompt. A put
+  // protects only that much of an already cached prefix from eviction.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
   void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Starts the grace period in which a committed put's blocks are not evicted. The first
-  // `num_prefix` keys are the prompt's earlier blocks, which the put did not write.
-  // REQUIRES: no stripe is locked. The same holds for hand_over() and renew().
+  // Briefly protects a committed put's blocks from eviction. `num_prefix` is the number of leading
+  // keys that were sent only as the prompt's prefix.
+  // REQUIRES: no stripe is locked during end_put(), hand_over() or renew().
   void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
   // Protects a prefill engine's blocks from eviction until a decode engine reads them.
   void hand_over(KeySpan keys, const Namespace& space);
-  // Takes the age limits for blocks from a newly received eviction plan, and postpones the plan's
-  // expiry. The caller applies the plan's per-block hints separately, with classify().
+  // Stores a new eviction plan's expiry time and its limits on block age. The caller applies the
+  // per-block hints separately, with classify().
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- eviction hints
-  // Applies an eviction hint. A retained block that was not accessed recently gets `now` as its
-  // last-access time.
+  // Marks a block as retained or evict-first. Retaining an old block also sets its last-access time
+  // to `now`.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
-  // Returns whether the node currently follows the eviction plan. A standalone node ignores the
-  // plan's expiry time here, because it renews the plan itself on the next client request.
+  // Returns whether the node follows the eviction plan. A standalone node skips the expiry check,
+  // because it computes its own plan and renews it on the next request.
   bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
   // ---- victim selection
   bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
-  // Returns whether the eviction plan, rather than LRU, chooses the next victim. Returns false if
-  // the plan would pick the least recently used block anyway.
+  // Returns whether the eviction plan is active and would choose a different victim than LRU.
   bool decides() const;
   // Returns the last-access time of the oldest block that is past its age limit, or kNoStamp.
   Stamp oldest_overdue() const { return overdue().victim.stamp; }
   Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
   uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
-  // Returns whether the block should stay even when LRU would evict it, because the eviction plan
-  // retains it or a decode engine has yet to read it.
+  // Returns whether the block is exempt from LRU eviction. It is exempt while the eviction plan
+  // retains it, or while it waits for a decode engine.
   bool spares(const LockedStripe& stripe, uint32_t id) const;
   // Both functions return a victim of any size that is neither leased nor pinned. A null `tenant`
   // means any tenant.
@@ -112,8 +108,8 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // True if grace_ holds a reference to this table entry. Entries are reused, so the reference
-    // may have been added for an earlier block.
+    // True if this entry's id is queued in grace_. The flag stays set if the entry is reused for
+    // another block.
     bool in_grace : 1 = false;
     // Identifies the put that protects this block from eviction. Only the low bits of the put's
     // sequence number are stored.
@@ -139,8 +135,8 @@ class PlannedOrder {
   const uint64_t prefix_bytes_max_;
   PerStripe<std::vector<Mark>> marks_;  // The index is the entry id.
   std::atomic<uint64_t> until_{0};      // The current plan expires at this BatchClock time.
-  // Holds one cutoff time for blocks without an eviction hint, and one for blocks with a hint.
-  // Blocks not accessed since their cutoff are evicted before all others.
+  // Blocks last accessed before these cutoff times are evicted first. Element 0 applies to blocks
+  // without an eviction hint, and element 1 to blocks with one.
   std::array<std::atomic<Stamp>, 2> overdue_before_{};
   std::atomic<uint64_t> evict_first_bytes_{0};
   std::atomic<int64_t> gain_ppm_{0};

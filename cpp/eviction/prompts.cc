@@ -9,15 +9,14 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};
-  // Each block of the first KV cache group spans `first.step` keys, so `end` is the prompt's length
-  // rounded down to whole blocks of that group.
+  // `end` is the prompt's length in keys, rounded down to whole blocks of the first KV cache group.
   const size_t end = own.size() * first.step;
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
   for (const wire::Group& group : groups.subspan(1)) {
     size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
-    // Sliding-window blocks go at the end of the merged list, because the window will have moved
-    // past them by the conversation's next turn.
+    // Sliding-window blocks are listed last, so that they are evicted first. The conversation's
+    // next turn moves the window past them anyway.
     for (const BlockKey& key :
          keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
       by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);

@@ -13,9 +13,8 @@
 
 namespace kvstore {
 
-// The eviction plan expects one key list per prompt, but a hybrid model has several KV cache
-// groups. Returns a single list of all blocks needed for a full hit. The list ends with the first
-// group's last block, because an engine always saves that block.
+// Merges a hybrid model's KV cache groups into one key list, which is what the eviction plan
+// expects. The list ends with the last block of group 0, because engines always save that block.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);

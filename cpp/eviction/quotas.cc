@@ -6,13 +6,12 @@ namespace {
 constexpr double kFillMin = 7.0 / 8;
 // Two memory usages count as about equal if they differ by less than this fraction of the capacity.
 constexpr double kLittle = 1.0 / 16;
-// After a tenant drops below its quota, it is still treated as over quota for this many
-// microseconds.
+// A tenant still counts as over quota for this many microseconds after its usage drops, so that
+// brief dips are ignored.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// A node advertises an over-quota tenant's memory as reclaimable only if the tenant fills at least
-// 1/8 of the node. If new puts were directed to a smaller area, they would evict blocks that the
-// tenant has only just stored.
+// A node reports an over-quota tenant's memory as reclaimable only if it is at least 1/8 of the
+// pool. Reclaimable memory attracts puts, and in a smaller space they would soon evict each other.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -56,8 +55,8 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
   if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
 }
 
-// This call also recomputes each tenant's SSD usage, because a namespace may already have had
-// blocks on SSD when it was assigned to its tenant.
+// Also recomputes each tenant's SSD usage. The running total misses blocks that were stored before
+// their tenant was known.
 std::vector<wire::NamespaceUse> Quotas::uses() {
   std::vector<wire::NamespaceUse> all;
   std::map<Tenant*, int64_t> on_ssd;
@@ -85,8 +84,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // DRAM and SSD usage on other nodes is estimated from the growth on this node. Pinned bytes are
-    // not estimated, because an overestimate would wrongly refuse a client's pin.
+    // Pinned bytes use a scale of 1, so local growth is not extrapolated to the other nodes. An
+    // overestimate would refuse pins that are within the quota.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -118,7 +117,7 @@ void Quotas::add(const LockedStripe& stripe, uint32_t id, const Namespace& space
   try {
     if (owners_[stripe].size() <= id) owners_[stripe].resize(stripe->replicas.size());
   } catch (const std::bad_alloc&) {
-    return;  // The block is then charged to no tenant.
+    return;  // If the allocation fails, the block is not charged to any tenant.
   }
   owners_[stripe][id].tenant = tenant;
   tenant->dram.add(length);
@@ -141,7 +140,8 @@ void Quotas::list(const LockedStripe& stripe, uint32_t id) {
     tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
     owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
-    return;  // The block can still be evicted through the node-wide eviction order.
+    // The block is missing from its tenant's LRU list, but node-wide eviction still finds it.
+    return;
   }
 }
 
@@ -174,9 +174,9 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Returns the fraction of its quota that a tenant may use before it counts as over quota. The
-// fraction is below 1 because free slots, unfinished puts and padding are charged to no tenant.
-// Without this correction, the pool could fill up while every tenant is still below its quota.
+// Returns the fraction of its quota at which a tenant counts as over quota. The fraction is below 1
+// to allow for overhead such as padding and free slots. Otherwise the pool could fill up before any
+// tenant reached its quota.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -196,8 +196,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// Returns true if the tenant's put should go to another node: this node is full of blocks that are
-// within their tenants' quotas, but the cluster as a whole is not.
+// Returns true if the put should go to another node. That is the case when this node is full, no
+// tenant here is over quota, and the cluster still has room.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -210,9 +210,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant is restricted to evicting its own blocks in two cases: it is over its quota, or the
-// other tenants on this node are within their quotas and other nodes have room. If the tenant
-// cannot free enough space, the put moves on to the next node.
+// A tenant may not evict other tenants' blocks if it is over its quota, or if its put belongs on a
+// node with more room. A put that finds no space here moves on to the next node.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;

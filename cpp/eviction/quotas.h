@@ -2,9 +2,9 @@
 // cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
 // itself.
 //
-// The cluster-wide usage that the master reports is about 100 ms old, and a fast writer stores a
-// lot in that time. A node therefore extrapolates: it assumes that a tenant's usage has since
-// changed on every node as it has locally, scaled by each node's memory.
+// The master's usage totals are about 100 ms old, which is long enough for a fast writer to
+// overshoot its quota. Each node therefore estimates the current totals by scaling its own growth
+// up to the cluster's size.
 // Threads: any. No other lock is taken while a mutex of this file is held.
 #pragma once
 
@@ -26,9 +26,9 @@ class Account {
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // Sets the cluster-wide quota, in bytes. The arguments `used` and `here` are the tenant's last
-  // reported usage in the cluster and on this node. Each byte added locally after that report is
-  // assumed to add `scale` bytes in the cluster.
+  // Sets the cluster-wide quota to `most` bytes. `used` is the tenant's reported usage in the
+  // cluster, and `here` is this node's part of it. Later local growth is multiplied by `scale` to
+  // estimate the cluster's growth.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -44,8 +44,8 @@ class Tenant {
   // A tenant with an SSD quota gets a nonzero stream id, which directs its writes to SSD regions
   // that no other tenant uses.
   std::atomic<uint32_t> ssd_stream{0};
-  // The tenant is treated as over quota until this BatchClock time. The delay hides the brief dip
-  // in usage when a put has evicted old blocks but not yet committed the new ones.
+  // The tenant counts as over quota until this BatchClock time, even if its usage dips. Usage dips
+  // briefly whenever a put has evicted old blocks but not yet committed the new ones.
   std::atomic<uint64_t> beyond_until{0};
 
  private:
@@ -71,8 +71,8 @@ class Quotas {
   // Returns the usage of every namespace, in a stable order.
   std::vector<wire::NamespaceUse> uses();
   using Uses = std::map<std::string, wire::Use>;
-  // Applies the quotas and cluster-wide usage received from the master. The `reported` argument is
-  // this node's own usage, as the master knew it when it computed the totals.
+  // Applies the quotas and usage totals received from the master. The `reported` argument is this
+  // node's contribution to those totals.
   void set(std::span<const wire::Quota> quotas, const Uses& reported, uint64_t cluster_bytes);
 
   // ---- called by BlockTable
@@ -80,9 +80,8 @@ class Quotas {
   void remove(const LockedStripe& stripe, uint32_t id);
   // Adds the block to its tenant's eviction candidates, unless it is already among them.
   void list(const LockedStripe& stripe, uint32_t id);
-  // Adds a newly pinned block to its tenant's pinned bytes, or returns false if that would exceed a
-  // limit. Set `moved` if the block was already pinned on another node or before a restart; the
-  // cluster-wide quota is then not checked again.
+  // Charges a new pin to the block's tenant, or returns false if that exceeds a limit. Set `moved`
+  // for a pin carried over from another node or a restart, to skip the cluster-wide quota check.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }

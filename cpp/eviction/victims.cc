@@ -22,15 +22,15 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
   return Query{oldest_except(size_class), nullptr, size_class};
 }
 
-// Returns the next victim according to the eviction plan. Blocks that LRU would already have
-// evicted go first, unless the plan retains them. Blocks marked evict-first go next.
+// Returns the eviction plan's next victim. Old blocks that the plan does not retain are chosen
+// first, followed by the blocks marked evict-first.
 std::optional<LockedEntry> Victims::given_up(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
     if (found && !planned_.spares(found->stripe, found->id)) return found;
   } else if (const Stamp overdue = planned_.oldest_overdue(); overdue != kNoStamp) {
-    // Blocks accessed since `query.limit` must stay. Otherwise an incoming replica could evict
-    // blocks newer than itself, or a put could evict the earlier blocks of its own prompt.
+    // Do not evict blocks newer than `query.limit`. This keeps a put from evicting its own prefix,
+    // and an incoming replica from evicting newer data.
     if (overdue >= query.limit) return std::nullopt;
     if (auto found = planned_.first_overdue()) return found;
   }
@@ -44,8 +44,7 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);
     if (id == kNotHere) continue;
-    // The length_aware policy sorts blocks as if they were older than they are, so the real
-    // last-access time must be checked too.
+    // Check the real last-access time, because the length_aware policy sorts by an adjusted one.
     if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;
     return LockedEntry{std::move(stripe), id};
   }

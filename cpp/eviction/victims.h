@@ -19,22 +19,21 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query restricts which block may be chosen for eviction. If it names neither a tenant nor a
-  // size class, it finds a block only while an eviction plan is active.
+  // A Query restricts which block may be evicted. Unless an eviction plan is active, it must
+  // specify a tenant or a size class.
   struct Query {
     // Blocks accessed at or after this time are spared, unless they are marked evict-first.
     Stamp limit = kNoStamp;
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
-    // If true, blocks that the eviction plan retains are not chosen. Background eviction sets this
-    // flag while it can afford to wait for better victims.
+    // If true, blocks that the eviction plan wants to keep are skipped. Background eviction sets
+    // this flag while enough slots are still free.
     bool spares_retained = false;
   };
   // Returns the next victim, which is neither leased nor pinned, with its stripe locked.
   std::optional<LockedEntry> next(const Query& query);
-  // Returns a query that selects the blocks of this size class that are older than all blocks of
-  // other classes, so that they can be evicted in a batch. Returns nullopt if quotas or an eviction
-  // plan affect the eviction order.
+  // Returns a query for evicting several blocks of this size class in global LRU order. Returns
+  // nullopt if quotas or an eviction plan override that order.
   std::optional<Query> batch_query(SizeClass size_class) const;
   // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
@@ -61,8 +60,8 @@ class Victims {
   int64_t num_blocks(const Shape& shape) const { return order_.num_blocks(shape); }
   Stamp oldest_of(SizeClass size_class) const { return order_.first_of(size_class).stamp; }
   Stamp oldest_except(SizeClass size_class) const { return order_.oldest_stamp(size_class); }
-  // Compares the oldest access times of two size classes. Returns true if the other class's block
-  // is so much older that its class should give up a memory frame.
+  // Returns whether the access time `other` is much older than `own`. The evictor uses this test to
+  // decide when to take memory from another size class.
   bool is_much_older(Stamp other, Stamp own) const;
   bool is_busy(uint32_t frame) const {
     return order_.frame(frame).busy.load(std::memory_order_relaxed) > 0;
@@ -74,9 +73,8 @@ class Victims {
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Returns the last-access time of the next block to be evicted. An active eviction plan may evict
-  // recent blocks, so the result is then capped at the access time of the block that LRU would
-  // evict.
+  // Returns the last-access time of the next block to be evicted. While an eviction plan is active,
+  // returns an estimate of what that time would be under LRU.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -94,9 +92,10 @@ class Victims {
   // OldFrames caches the result of that search.
   struct OldFrames {
     std::vector<AgedFrame> noted;  // Lists the least recently used frames, with the oldest last.
-    Stamp none_before = 0;         // A search found no frame older than this.
-    // After a failed search for an old frame, this many calls return without searching. The search
-    // is then retried, since leases and pins may have been released.
+    // The last search found no evictable frame older than this time.
+    Stamp none_before = 0;
+    // Counts how many more calls may trust `none_before` instead of searching. The result expires,
+    // since leases and pins may have been released.
     uint32_t skips = 0;
   };
   std::mutex mutex_;

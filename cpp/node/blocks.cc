@@ -114,8 +114,8 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
   return listed;
 }
 
-// A resync lists all blocks of a stripe. Blocks that change during the listing are logged as usual,
-// and the next call returns those changes.
+// A resync sends the master a full list of a stripe's blocks. Changes made while the list is built
+// are not lost: the next call returns them.
 std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
@@ -142,8 +142,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   return all;
 }
 
-// The reported eviction age says how long an unused block survives on this node. Time on the SSD
-// counts only if the SSD accepts every block, since a block may otherwise be lost on leaving DRAM.
+// The eviction age is how long an unused block survives on this node. It includes the time on SSD
+// only if every block evicted from DRAM is written there.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
   const Stamp victim = victims.next_stamp(BatchClock::at(now));
@@ -168,10 +168,10 @@ uint64_t Blocks::mean_block_bytes() const {
 }
 
 // Returns how many bytes can be put before the node loses a block that the eviction plan wants to
-// retain. The result is unlimited on a node with an SSD tier, where evicted blocks move to disk. It
-// is also unlimited while there are blocks old enough for LRU to evict, unless a tenant is at its
-// quota.
+// keep.
 uint64_t Blocks::spare_bytes(Nanos now) const {
+  // There is no limit if evicted blocks move to an SSD. There is also none while old, unwanted
+  // blocks remain and no quota restricts their eviction.
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;

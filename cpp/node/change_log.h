@@ -44,9 +44,8 @@ class ChangeLog {
   bool is_synced(const LockedStripe& stripe, size_t master) const {
     return logs_[stripe][master].synced;
   }
-  // Returns a stripe's unreported changes, and clears them. If the result's `whole` flag is set,
-  // the master needs a full resync, and the caller must add all of the stripe's blocks to the
-  // result.
+  // Returns and resets a stripe's unreported changes. If the result has `whole` set, the master
+  // needs a full resync, so the caller must append every block of the stripe.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),

@@ -27,8 +27,8 @@ bool Compactor::free_frame(SizeClass size_class) {
   return false;
 }
 
-// Returns whether all of a frame's blocks are idle and fit elsewhere. A large block may extend into
-// other frames, so more than one frame of free space may be needed.
+// Returns whether all of a frame's blocks are idle and fit into free space elsewhere. Blocks that
+// extend beyond the frame need extra space.
 bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
   uint64_t outside = 0;
   for (const Pool::Occupant& occupant : occupants) {

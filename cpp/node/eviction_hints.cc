@@ -34,12 +34,13 @@ bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Sp
   for (const Namespace*& space : demoted) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (!ref) continue;
-    // A retained block counts as accessed now, as in PlannedOrder::classify().
+    // A hint to retain a block also refreshes its access time, as it does in DRAM.
     if (retain == true) tier_index_.tier()->touch(*ref, stamp, 1);
     if (retain)
       tier_index_.tier()->classify(*ref,
                                    *retain ? EvictionClass::kRetain : EvictionClass::kEvictFirst);
-    std::swap(space, demoted.front());  // The next key is probably in the same namespace.
+    // Try this namespace first for the next key, which probably belongs to it.
+    std::swap(space, demoted.front());
     return true;
   }
   return false;

@@ -1,5 +1,5 @@
 // EvictionHints applies the adaptive policy's hints to the blocks in DRAM and on SSD
-// (eviction/planned_order.h). A hint carries no namespace, so it applies to its key in any of them.
+// (eviction/planned_order.h). A hint has only a key, so all namespaces are searched for the block.
 // Threads: any. REQUIRES: callers hold no stripe lock.
 #pragma once
 
@@ -16,9 +16,9 @@ class EvictionHints {
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
   using Spaces = std::vector<const Namespace*>;
-  // Returns whether the node holds the block. If `retain` has a value, also marks the block as
-  // retained (true) or evict-first (false). Pass the result of spaces() as the `demoted` argument.
-  // The `place` argument is the hint's position in its batch, and orders blocks with equal times.
+  // Marks a block as retained or evict-first, and returns whether the node holds it. If `retain` is
+  // nullopt, only checks for the block. Pass the result of spaces() as `demoted`, and the hint's
+  // index in its batch as `place`.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

@@ -3,14 +3,14 @@
 namespace kvstore {
 namespace {
 
-// The evictor keeps a reserve of free slots for each block size. Free slots lower the hit ratio, so
-// the default reserve is the smallest of 64 MiB, 256 slots, and 1/16 of the blocks of that size.
+// The evictor keeps some slots of each block size free, so that puts need not wait. Free slots
+// cache nothing, so by default this reserve is capped at 64 MiB, 256 slots, and 1/16 of the blocks
+// of that size.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// Background eviction prefers to wait for evict-first hints, which may be delayed, rather than
-// evict blocks that the eviction plan retains. It stops waiting when only 1/4 of the reserve of
-// free slots is left.
+// Background eviction spares the blocks that the eviction plan wants to keep until the free slots
+// fall to 1/4 of their target. This gives delayed eviction hints time to arrive.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -44,14 +44,14 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
 std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
                                                       const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // If more slots are free than the evictor keeps in reserve, any tenant may take one, regardless
-  // of its quota.
+  // Quotas are enforced only when space is short, so any tenant may take a surplus free slot.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
       unreserved_bytes() >= length &&
       (!table_.evicting() || pool_.free_slots(shape_of(length), reserve + 1) > reserve);
   if (auto taken = is_free ? pool_.take(length) : std::nullopt) return taken;
-  if (growing()) return take_slot(length, limits);  // A growing pool evicts nothing.
+  // Nothing is evicted while the pool is still growing, so the quota does not matter yet.
+  if (growing()) return take_slot(length, limits);
   const Quotas::MayEvict may_evict = victims_.may_evict(*tenant);
   if (may_evict == Quotas::MayEvict::kAnyBlock) return take_slot(length, limits);
   if (may_evict == Quotas::MayEvict::kNothing) return std::nullopt;
@@ -90,20 +90,18 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   // If the oldest block cannot be demoted yet because the SSD has a write backlog, give up for now
   // rather than evict a newer block.
   if (!limits.unwritten && tier_index_.behind()) return false;
-  // This size class had a victim, but the SSD tier refused it.
+  // The caller forbids dropping blocks, and the SSD refused to take the victim, so give up.
   if (limits.only_demotes && own_oldest != kNoStamp) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
-  // The oldest blocks share their frames with leased or pinned blocks, so fall back to any frame
-  // that can be emptied.
+  // As a last resort, empty any frame that has no leased or pinned block.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
     if (evict_frame(frame, limits)) return true;
   }
   return false;
 }
 
-// Frees a memory frame by compacting another size class that has at least a frame's worth of
-// surplus free slots. Returns kStuck if there are plenty of free slots but blocks in use prevent
-// the compaction, in which case evicting more would not help.
+// Frees a memory frame by compacting the blocks of another size class. Returns kStuck if blocks in
+// use prevent the compaction, in which case evicting more would not help.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -121,8 +119,8 @@ Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   return std::ranges::max(spare) < kStuckBytes ? Compacted::kTooFewHoles : Compacted::kStuck;
 }
 
-// Evicts a block of an over-quota tenant. Earlier evictions may have freed slots of the wrong size,
-// so the function first tries to compact those slots into a free frame.
+// Makes room by evicting a block of an over-quota tenant. Compaction is tried first, because enough
+// space may already be free in slots of other sizes.
 bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
                                bool spares_retained) {
   if (!victims_.has_quotas()) return false;
@@ -133,8 +131,8 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   });
 }
 
-// Evicts the block that the eviction plan chooses. Earlier evictions may have freed slots of the
-// wrong size, so the function first tries to compact those slots into a free frame.
+// Makes room by evicting the block that the eviction plan chooses. Compaction is tried first,
+// because enough space may already be free in slots of other sizes.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!victims_.plan_decides()) return false;
   const Compacted compacted = compact_for(shape);
@@ -153,9 +151,8 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Empties the least recently used frame of another size class. A frame's age is that of its newest
-// block. Ranking frames by their oldest block would work badly, because the slots next to the
-// oldest block have usually just been refilled.
+// Empties the least recently used frame of another size class. Frames are ranked by their newest
+// block, because an old block often shares its frame with freshly written ones.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   // Several frames are tried, since a candidate may be in use or have just been accessed.
   constexpr size_t kTries = 16;
@@ -164,8 +161,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // A newer block may start in another frame and extend into this one. Limiting eviction to
-    // access times up to `oldest` keeps such a block from being evicted.
+    // Evict nothing newer than the frame's own access time. This spares a recently used block that
+    // extends into the frame from another one.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
@@ -252,14 +249,13 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
 
-// Evicts several blocks at once to refill the reserve of free slots, and returns whether any was
-// evicted. Does nothing if quotas or an eviction plan affect the order. Also does nothing for large
-// blocks, whose sizes vary, so that the number to evict is not known in advance.
+// Evicts several blocks of one size in LRU order, and returns whether any was evicted. Large blocks
+// are not batched, because their sizes vary, so the number to evict is unknown.
 bool Evictor::evict_batch(const Shape& shape) {
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
-  // Batches are small, because other threads may free slots meanwhile.
+  // The batch is kept small to avoid evicting too much while other threads also free slots.
   constexpr uint64_t kVictimsMax = 32;
   const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
   uint64_t gone = 0;
@@ -267,9 +263,8 @@ bool Evictor::evict_batch(const Shape& shape) {
   return gone > 0;
 }
 
-// Before a size class evicts its own blocks, it tries to take a frame of older blocks from another
-// size class. Otherwise a class with only recent blocks would evict the end of a prompt that was
-// just put.
+// Older blocks of other size classes are evicted first. Otherwise a size class that has only new
+// blocks would have to evict data that was just put.
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
@@ -277,8 +272,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD tier, an evicted block is lost. While enough slots are still free, wait for
-      // the eviction plan to name more victims rather than evict a block that the plan retains.
+      // Without an SSD tier, evicted blocks are lost. While enough slots are free, it is better to
+      // wait for more eviction hints than to evict a block that the plan wants to keep.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -301,8 +296,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// The slots that the evictor keeps in reserve do not count as free space. A node that is already
-// evicting reports zero, since its remaining space is only fragments.
+// Returns the free space beyond the evictor's reserve. A node that has started evicting reports
+// zero, because only fragments are left.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

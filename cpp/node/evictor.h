@@ -22,10 +22,10 @@ class Evictor {
   Evictor(Segment& segment, Pool& pool, const Stripes& stripes, const NamespaceRegistry& namespaces,
           Victims& victims, TierIndex& tier_index, BlockTable& table, uint64_t reserve_blocks);
 
-  // Allocates a slot, evicting within `limits` if necessary. The overload that takes a tenant also
-  // enforces the tenant's quota. As a last resort, that overload moves even recently used blocks to
-  // the SSD, so that a prompt larger than DRAM can be stored.
+  // Allocates a slot, evicting within `limits` if necessary.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
+  // Allocates a slot within the tenant's quota. As a last resort, moves recently used blocks to the
+  // SSD, so that a prompt larger than DRAM can be stored.
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
   // Evicts until every block size in use has its reserve of free slots. Returns false if some size
@@ -33,8 +33,8 @@ class Evictor {
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  // Returns the total size of the blocks marked evict-first, minus the bytes that the evictor must
-  // still free to refill its reserve of free slots.
+  // Returns how many bytes puts can gain by evicting the blocks marked evict-first. Space needed
+  // for the evictor's own reserve is excluded.
   uint64_t spare_bytes() const;
   // Nothing is evicted while the pool's memory is still being populated, since more space is
   // coming.

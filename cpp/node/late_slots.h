@@ -23,9 +23,8 @@ class LateSlots {
   };
 
  public:
-  // A Hold keeps a slot allocated while the disk may write into it. The thread that promotes the
-  // block and its disk requests all share the Hold. After free_at_end(), dropping the last
-  // reference frees the slot.
+  // A Hold keeps a slot allocated while a disk read may still write into it. Each pending read has
+  // a reference to the Hold. After free_at_end(), dropping the last reference frees the slot.
   class Hold {
    public:
     explicit Hold(const LateSlots& slots) : shared_(slots.shared_) {}

@@ -31,8 +31,8 @@ struct ManifestNamespace {
   }
 };
 
-// Describes a slot that clients of the previous node process may still read or write. Each such
-// client holds a file lock, which is listed in `locks`.
+// Describes a slot that clients may still access after the node restarts. The slot must not be
+// reused until those clients have released the file locks in `locks`.
 struct ManifestHold {
   Pool::Place place;
   std::vector<uint64_t> locks;

@@ -22,8 +22,8 @@ constexpr std::chrono::milliseconds kScrubPause{250};
 [[maybe_unused]] constexpr uint32_t kScrubBlocks = 1000;
 
 constexpr int kAudits = 10;
-// A put that waits for space also polls at this interval, because some events send no wakeup. One
-// example is a reader that finishes after its lease has expired.
+// A put that waits for space polls at this interval, because not every event that frees space sends
+// a wakeup.
 constexpr Nanos kLookAgain = 10 * kMillisecond;
 
 // Returns a random id for a grant, lease or ticket. Each thread has a generator seeded by the
@@ -118,8 +118,8 @@ Node::~Node() {
 }
 
 void Node::stop() {
-  // When a node crashes, the clients that map its pool free the pool's memory. This call keeps them
-  // from doing so after a clean stop.
+  // Clients free the shared pool's memory when they see the node crash. This stop is not a crash,
+  // so tell them to leave the memory alone.
   keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
@@ -145,7 +145,8 @@ void Node::prefetch(KeySpan keys, const Namespace& space, const CallLimits& limi
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
   Namespace* const space = blocks_.namespaces.open(digest);
-  if (space == nullptr) return;  // A namespace that cannot be opened has no blocks to clear.
+  // open() fails only for a new namespace, which has no blocks to drop.
+  if (space == nullptr) return;
   clear(*space, version);
 }
 
@@ -163,10 +164,12 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
   return version;
 }
 
-// Removed blocks must not reappear from the SSD after a restart. If the SSD's journal is too slow
-// to record that, the masters mark the node's disks as stale instead (stale_mark.h). A failed disk
-// needs no such mark, because the masters recognise it as outdated when it comes back.
+// Ensures that removed blocks cannot reappear from the SSD after a restart. Normally this waits for
+// the SSD's journal. If the journal is too slow, it asks the masters to mark the disks as stale, so
+// that a restart wipes them (stale_mark.h).
 bool Node::make_removals_last(Nanos timeout) {
+  // Failed disks can be ignored if the masters will detect their outdated contents when they
+  // return.
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
@@ -178,9 +181,8 @@ bool Node::make_removals_last(Nanos timeout) {
   return stale_mark_.is_stored();
 }
 
-// The load is sent with every reply to a put and every report to a master, so it is cached for a
-// millisecond. The free space is still updated on every call, since an outdated value could make
-// clients overfill this node.
+// The load is cached for a millisecond, because every put reply includes it. Free space is updated
+// on each call, since a stale value could make clients overfill this node.
 NodeLoad Node::load(Nanos now) {
   const std::lock_guard lock(load_mutex_);
   if (now >= load_expires_) {
@@ -241,7 +243,8 @@ bool Node::wait_for_need() {
   };
   std::unique_lock lock(mutex_);
   while (!stopping_ && !needed()) {
-    if (!std::exchange(enough_, true)) room_.notify_all();  // Wakes the callers of settle().
+    // Wake the threads that wait in settle() for the pool to stop growing.
+    if (!std::exchange(enough_, true)) room_.notify_all();
     grow_.wait_for(lock, kLookAtNeed);
   }
   enough_ = false;
@@ -284,8 +287,8 @@ void Node::stop_growing(std::string why) {
   room_freed();
 }
 
-// Faults in the pool's memory. After a warm restart, the first `kept_frames` frames are already in
-// use, and only need entries in this process's page tables.
+// Faults in the pool's memory. After a warm restart, the first `kept_frames` frames already hold
+// data, so they only need to be mapped.
 void Node::populate(uint32_t kept_frames, Copier& helpers) {
   constexpr uint32_t kStep = Segment::kFramesPerCheck;
   std::string error;
@@ -295,7 +298,8 @@ void Node::populate(uint32_t kept_frames, Copier& helpers) {
     // Available host memory is checked every kStep frames. The first check is at frame 1, because
     // frame 0 was populated when the pool was created.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
-    // With several threads, all frames up to the next memory check are populated in parallel.
+    // With helper threads, populate frames in parallel batches. A batch ends where the host's free
+    // memory must be checked again.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
     count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
     if (!segment_->populate(frame, count, helpers, &error)) break;
@@ -359,8 +363,8 @@ void Node::evict_in_background() {
       blocks_.evictor.refill_reserves();
       room_freed();
     } catch (const std::bad_alloc&) {
-      // Background eviction ran out of heap memory. Wake the waiting puts, which then evict on
-      // their own threads and can report such a failure to their callers.
+      // Background eviction ran out of heap memory. Wake the waiting puts, so that they try to
+      // evict by themselves and can report any error.
       room_freed();
     }
     lock.lock();
@@ -382,7 +386,7 @@ void Node::sweep_cleared() {
   }
   room_freed();
   const std::lock_guard lock(mutex_);
-  room_.notify_all();  // Wakes the callers of settle().
+  room_.notify_all();  // Wake the threads that wait in settle() for background work to finish.
 }
 
 void Node::end_expired(Nanos now) try {
@@ -410,8 +414,8 @@ void Node::scrub_in_background() {
   }
 }
 
-// Revokes expired leases. Returns what could still free space: the number of slots held by
-// unfinished puts, and the time at which the next lease expires.
+// Revokes expired leases. Then returns the number of slots in unfinished puts and the next lease
+// expiry, which tell a waiting put whether more space may be freed.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -422,11 +426,12 @@ Node::Outlook Node::look_for_room(Nanos now) {
   return outlook;
 }
 
-// The state is read in the order in which a concurrent put changes it, so no put is missed:
-//   1. While the put reserves, it shows in num_changes_.
-//   2. While it writes, it shows in `granted`.
-//   3. While it commits, it shows in num_changes_ again.
-//   4. Afterwards it shows in frees().
+// A concurrent put may free space, so it must not be overlooked. The counters are therefore read in
+// the order in which a put updates them:
+//   1. num_changes_, while the put reserves slots.
+//   2. `granted`, while it writes.
+//   3. num_changes_ again, while it commits.
+//   4. frees(), once it is done.
 bool RoomWait::useless(uint64_t own) {
   const Nanos now = monotonic_now();
   const bool beginning = node_.num_changes_.load() > 0;
@@ -439,13 +444,13 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put gives up and is about to release its slots. Stop counting those slots as blocked, so
-    // that other puts know that space is coming.
+    // This put is giving up. Subtract its slots from the total held by waiting puts, so that the
+    // other puts expect them to be freed and keep waiting.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
-  // Three events send no wakeup, so the put must poll for them: a lease expires, a reader finishes
-  // after its lease has expired, or another operation on the pool ends without freeing space.
+  // Poll while leases or other pool operations are outstanding, because they may end without waking
+  // this put.
   look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
   if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
   return false;

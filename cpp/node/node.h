@@ -1,11 +1,8 @@
 // Node is a storage node inside a process. It supplies the clock and the background threads, while
 // Pool, Blocks and Session make the decisions.
 //
-// Threads: any. The node runs six background threads, for: populating memory; eviction; scrubbing
-// and cleanup; freeing old clients' slots after a warm restart; prefetching; and computing the
-// hit-ratio curve. The Copier's threads help with copies.
-//   expired or cleared state, to free old clients' slots after a warm restart, to prefetch, and to
-//   compute the hit-ratio curve. The Copier's threads help with copies.
+// Threads: any. Six background threads populate memory, evict, scrub, prefetch, compute the
+// hit-ratio curve, and clean up after a warm restart. The Copier's threads help with copies.
 // Ownership: the node owns its pool, tier and table. Stores and zero-copy views keep it alive.
 #pragma once
 
@@ -36,15 +33,15 @@ class Node {
 
   // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // Clears a namespace, like BlockTable::clear(). Some namespaces exist only so that their version
-  // can serve as an upsert counter (values/upsert_counter.h). If such a version skips a value, this
-  // node has missed upserts, so it also drops the objects that may be outdated.
+  // Invalidates a namespace's blocks by raising its version to `to`. Versions also serve as upsert
+  // counters (values/upsert_counter.h). A gap in such a counter means that the node missed an
+  // upsert, so it drops the objects that may be stale.
   uint32_t clear(Namespace& space, uint32_t to);
-  // Returns null if the node cannot register another namespace, or another value of `part_bytes`
-  // (the number of bytes that one checksum covers).
+  // Opens a client session. Returns null if the node already has too many namespaces, or too many
+  // distinct values of `part_bytes` (the bytes per checksum).
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // Redeems a ticket, which is a token for blocks that a session of the same namespace has leased.
-  // Gives `session` its own leases on those blocks, or returns null if the ticket is unknown.
+  // A ticket lets sessions of one namespace share leased blocks. Gives `session` its own leases on
+  // the ticket's blocks, or returns null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
   // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
@@ -54,14 +51,14 @@ class Node {
   // Returns the disks' error messages if all disks failed at startup.
   const std::vector<std::string>& dead_disks() const { return dead_disks_; }
   StaleMark& stale_mark() { return stale_mark_; }
-  // Waits until no block removed so far can reappear from the SSD after a restart. Returns false if
-  // that takes too long. `timeout` is the client's timeout, or 0 for the default.
+  // Waits until all block removals so far would survive a restart. Returns false on timeout. A
+  // `timeout` of 0 selects the default.
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
   Segment& segment() { return *segment_; }
   Pool& pool() { return pool_; }
-  // Returns the object that page-locks the pool for this process's GPUs.
+  // Returns the object that page-locks the pool's memory for GPU copies.
   PoolPin& pin() { return pin_; }
   Blocks& blocks() { return blocks_; }
   OwnPlanner& planner() { return planner_; }
@@ -85,16 +82,16 @@ class Node {
   WarmRestart& warm_restart() { return warm_restart_; }
   Nanos keeps_pool_for() const { return keep_pool_ns_; }
   // Restores the previous process's blocks in a warm restart. A standalone node serves them at
-  // once. In a cluster, the code in member/restoration.h decides when they may be served.
+  // once, while a cluster node first checks with a master (member/restoration.h).
   void restore_kept();
   void serve_kept_blocks();
   bool is_restoring() const { return warm_restart_.pending() || (tier_ && tier_->held_back()); }
-  // Returns a descriptor of the pool for this session's client only. Throws length_error on
-  // failure.
+  // Opens a new file descriptor of the pool, to be passed to the session's client. Throws
+  // length_error on failure.
   Descriptor open_for_client(Session& session);
   void keep_pages_after_death() { segment_->tail().num_needs.fetch_add(1); }
-  // Prepares for a warm restart. From now on, ending a session does not free its slots if the
-  // client maps the pool, because that client may still access them.
+  // Prepares for a warm restart. From now on, a shared-memory client's slots stay allocated after
+  // its session ends, because the client may still access them.
   void begin_keeping_pool();
   Nanos away_for() const { return limits_.keeping_pool.load() ? keep_pool_ns_ : 0; }
   // Stops the node's threads, and returns the file that describes the pool for a warm restart.
@@ -179,8 +176,8 @@ class Node {
   mutable std::mutex mutex_;
   // mutex_ guards the members from here to granted_to_waiting_.
   std::vector<std::weak_ptr<Session>> sessions_;
-  // Before a warm restart, keeps the sessions of disconnected clients alive, so that the next
-  // process can be told which slots those clients may still access.
+  // Keeps sessions alive during the shutdown for a warm restart, so that their slots can be listed
+  // for the next process.
   std::vector<std::shared_ptr<Session>> kept_sessions_;
   std::string population_error_;
   uint64_t refills_wanted_ = 0;
@@ -197,7 +194,7 @@ class Node {
   std::condition_variable grow_;     // Wakes the populator thread at shutdown.
   bool warned_of_shortage_ = false;  // Only the populator thread uses this flag.
   std::thread populator_;
-  // Shows local clients that the node is alive for as long as the eviction thread runs.
+  // Lets local clients detect that the node has died. It is tied to the eviction thread's lifetime.
   LivenessMark liveness_;
   std::thread evictor_;
   std::condition_variable scrub_;  // Wakes the scrubber thread at shutdown.
@@ -206,8 +203,8 @@ class Node {
   std::thread warm_restart_thread_;
 };
 
-// RoomChange is a scope guard around any operation that allocates or frees pool space. While any
-// such guard exists, puts that need space keep waiting instead of failing.
+// RoomChange is a scope guard for operations that allocate or free pool space. While one exists,
+// space may still be freed, so puts keep waiting instead of failing.
 // REQUIRES: an operation that frees space calls room_freed() before its guard is destroyed.
 class RoomChange {
  public:
@@ -233,8 +230,8 @@ class RoomWait {
 
   void attempt() { frees_ = node_.frees(); }
   // Returns true if the put should stop waiting, because nothing in progress can free space. If
-  // several puts are waiting only for each other's slots, the last one to call gets true, which
-  // breaks the deadlock. The `own` argument is the number of slots that this put already holds.
+  // puts deadlock on each other's slots, the last caller gets true. The `own` argument is the
+  // number of slots that this put holds.
   bool useless(uint64_t own);
   // Returns true once the put has waited too long for the SSD to catch up on writes. From then on,
   // the put evicts blocks without copying them to the SSD.

@@ -8,7 +8,7 @@ namespace kvstore {
 namespace {
 
 constexpr Nanos kStepPause = 100 * kMillisecond;
-// The eviction plan is updated at least once each time puts have written 1/256 of the pool's size.
+// The eviction plan is updated whenever newly written data reaches 1/256 of the pool's size.
 constexpr uint64_t kStepShare = 256;
 constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
@@ -40,8 +40,8 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // After the cache is cleared, the eviction plan has to discard all the blocks that it tracks.
-    // This limit spreads that work over many calls.
+    // Limit the evictions per call. Otherwise, after the cache is emptied, a single call would have
+    // to discard every block that the plan tracks.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {

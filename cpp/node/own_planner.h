@@ -1,7 +1,7 @@
 // OwnPlanner runs the adaptive policy's eviction plan (policy/plan.h) on a node without a master.
-// Its input is the prompts that clients look up on this node. Under other policies it does nothing.
-// Threads: any. A match only queues its keys, and the next put updates the plan before it needs
-//   space. Without puts, a match updates it occasionally. mutex_ is taken before all other locks.
+// Prefix lookups queue their keys, and the next put feeds them to the plan. If no puts arrive, an
+// occasional lookup does so instead.
+// Threads: any. mutex_ is taken before all other locks.
 #pragma once
 
 #include "eviction/prompts.h"
@@ -33,7 +33,7 @@ class OwnPlanner final : public Plan::Store {
   const uint64_t pool_bytes_;
   const bool on_;
   Prompts prompts_;
-  // The next plan update is due at this time, which is kNever until the first prompt.
+  // Holds the time of the next eviction plan update, or kNever if no prompt has arrived yet.
   std::atomic<Nanos> due_{kNever};
   // A plan update is also due when the node's committed bytes reach this total.
   std::atomic<uint64_t> due_bytes_{UINT64_MAX};

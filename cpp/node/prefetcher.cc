@@ -6,7 +6,7 @@ namespace {
 // Unread prefetched blocks may fill 1/4 of the pool, and a single batch 1/16.
 constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;
 constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
-// The timeout is short, because a get of the same blocks has to wait for the prefetch.
+// The timeout is short, because a stuck prefetch delays every get that needs the same blocks.
 constexpr Nanos kPrefetchTimeout = 1'000 * kMillisecond;
 // While more keys than this are queued, new prefetch requests are ignored. Their blocks are read
 // from the SSD when a client gets them.
@@ -22,7 +22,7 @@ Prefetcher::Prefetcher(Blocks& blocks, uint64_t pool_bytes, Promote promote)
       batch_bytes_max_(std::min(kPrefetchBatchBytes, pool_bytes / kPrefetchBatchShare)),
       promote_(std::move(promote)) {}
 
-// Queued blocks are marked as accessed, so that the SSD tier does not evict them while they wait.
+// Refreshes the blocks' access times, so that the SSD does not evict them before the prefetch runs.
 void Prefetcher::add(KeySpan keys, const Namespace& space) {
   if (!blocks_.table.any_demoted(keys, space, false)) return;
   const Nanos now = monotonic_now();
@@ -86,8 +86,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Marks the whole prompt as accessed once all of it is prefetched. Otherwise its first blocks,
-// which were prefetched first, would also be evicted first, making the rest useless.
+// Refreshes the whole prompt's access times after a prefetch. Otherwise LRU would evict its first
+// blocks first, which would make the rest useless.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -116,9 +116,8 @@ void Prefetcher::keep_unread(Batch* batch) const {
   });
 }
 
-// Returns whether another `bytes` can be prefetched without exceeding the limit on prefetched but
-// unread data. To find blocks that have been read since, it checks the oldest batches first,
-// because requests are served roughly in order.
+// Returns whether `bytes` more fit within the limit on unread prefetched data. The oldest batches
+// are recounted first, because they are the most likely to have been read.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
     return batch.keys.empty() || batch.expires < now;

@@ -33,7 +33,7 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    // Holds all keys of the request if this is its last batch, and is empty otherwise.
+    // The last batch of a request carries all of the request's keys here. Other batches carry none.
     std::vector<BlockKey> chain{};
   };
   void run();

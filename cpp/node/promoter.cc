@@ -11,13 +11,13 @@ namespace {
 constexpr std::chrono::milliseconds kRoomPause{1};
 constexpr std::chrono::milliseconds kClaimPause{20};
 
-// Copies a block into its slot, and returns whether its checksum matches. If `bytes` is empty, the
-// disk has already written the block into the slot. The CRC is computed over the whole block, which
-// takes a sixth less CPU time than checking each 4 KiB part separately.
+// Copies a block into its slot, and returns whether its checksum matches. An empty `bytes` means
+// that the data is already in the slot.
 bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& record,
                std::span<const uint8_t> bytes) {
   if (record.parts.size() != (record.length + record.part_bytes - 1) / record.part_bytes)
     return false;
+  // One CRC over the whole block takes a sixth less CPU time than one CRC per 4 KiB part.
   uint32_t checksum = 0;
   const auto fill = [&](uint64_t, std::span<uint8_t> piece, bool) {
     if (bytes.empty()) {
@@ -35,7 +35,8 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
 
 struct Promoter::Promotion {
   size_t item;
-  size_t held_before;  // Counts the request's earlier blocks that were already in DRAM.
+  // Counts the blocks that precede this one in the request and were already in DRAM.
+  size_t held_before;
   BlockName name;
   TierBlock block;
   Stamp stamp = 0;
@@ -46,8 +47,8 @@ struct Promoter::Promotion {
   bool claimed = false;
 };
 
-// This scope guard frees unused slots and wakes the calls that wait for the same blocks, whether
-// the promotion succeeds or fails.
+// This scope guard cleans up after promotions, even failed ones. It frees unused slots, and wakes
+// the threads that wait for these blocks.
 struct Promoter::Claims {
   ~Claims() {
     for (Promotion& one : promotions) promoter.unclaim(one);
@@ -60,7 +61,7 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
                                    const CallLimits& limits, const OnRead& on_read) {
   BlockTable& table = blocks_.table;
   Leases leases(table);
-  // A call that is past its deadline promotes nothing, since it would evict blocks for no benefit.
+  // Skip the SSD read after the deadline. It would evict blocks to load data that nobody waits for.
   if (limits.passed() || !limits.waits || !table.any_demoted(keys, space, run)) return leases;
   const uint64_t batch = blocks_.clock.next(monotonic_now());
   std::vector<Promotion> promotions;
@@ -146,7 +147,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
       return TierReader::Target{};
     one.hold = std::make_shared<LateSlots::Hold>(late_slots_);
     TierReader::Target target{{}, one.hold};
-    // Rounding up to the disk's alignment is safe, because a large slot consists of whole pages.
+    // Rounding the read up to the disk's alignment cannot overrun the slot, which consists of whole
+    // pages.
     for (const Extent& extent : one.slot.extents)
       target.pieces.emplace_back(segment_.data() + extent.offset, disk_aligned(extent.bytes));
     return target;
@@ -178,8 +180,7 @@ bool Promoter::land(Promotion& one, TierReader::Result result, std::span<const u
 }
 
 // Allocates a DRAM slot for a block on SSD. Waits only if the pool is still growing or the SSD has
-// a write backlog. As a last resort, lets the prompt's later blocks be evicted, since they are
-// useless without this block.
+// a write backlog.
 bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& limits,
                          Leases* leases) {
   while (true) {
@@ -195,6 +196,7 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
+      // Let a later block of the prompt be evicted, since it is useless without this one.
       blocks_.table.release(leases->entries.back());
       leases->entries.pop_back();
     } else {

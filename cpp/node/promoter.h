@@ -31,7 +31,7 @@ class Promoter {
       for (const EntryRef entry : promoted) table.release(entry);
     }
     BlockTable& table;
-    // These blocks were already in DRAM, or were promoted by another call.
+    // Lists the leased blocks that this call did not have to read from the SSD.
     std::vector<EntryRef> entries;
     std::vector<EntryRef> promoted;
   };
@@ -39,8 +39,8 @@ class Promoter {
   // keeps reading the remaining blocks meanwhile.
   using OnRead = std::function<void(size_t item, const Found&)>;
   // Copies blocks from SSD to DRAM until space or time runs out. If the `run` flag is set, stops at
-  // the first key that the node does not hold. Copies nothing if more than one block is on SSD and
-  // their total size exceeds `limits.ssd_bytes_max`.
+  // the first miss. A read of several blocks is skipped entirely if it exceeds
+  // `limits.ssd_bytes_max`.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
 

@@ -6,16 +6,15 @@
 namespace kvstore {
 namespace {
 
-// A prompt prefix that puts are extending has its access times refreshed whenever puts have written
-// 1/64 of the pool. A refresh protects blocks from eviction for twice that long (policy/grace.h),
-// so the protection has no gaps.
+// A long prompt's access times are refreshed each time 1/64 of the pool has been written. That is
+// often enough to renew its protection from eviction, which lasts for 1/32 (policy/grace.h).
 constexpr uint64_t kStaleShare = 64;
-// Traffic on the node determines when a prefix's access times are refreshed. Bytes read count only
-// 1/8 as much as bytes put, because reads evict nothing.
+// Access times are refreshed after a certain amount of traffic. Reads evict nothing, so they get
+// only 1/8 of the weight of writes.
 constexpr uint64_t kUsesPerPut = 8;
 
-// Returns how many keys the registry may hold in total. A key takes 34 bytes, or up to twice that
-// with unused vector capacity.
+// Returns the limit on the total number of keys in registered prefixes. Each key takes 34 to 68
+// bytes.
 size_t keys_max(uint64_t pool_bytes) {
   return std::clamp<size_t>(pool_bytes >> 14, 1 << 20, 1 << 23);
 }
@@ -36,9 +35,8 @@ void RegisteredPrefixes::note_touches(const Namespace& space, size_t blocks) {
   note_use(blocks * static_cast<uint64_t>(mean_bytes));
 }
 
-// Returns whether the access times of the prefix's blocks need refreshing. Short prefixes are
-// always refreshed, since that is cheap. Longer ones are refreshed when traffic reaches a fraction
-// of the pool size, or a fraction of the tenant's usage if the tenant has a quota.
+// Returns whether the prefix's access times need refreshing. A short prefix is always refreshed,
+// since that is cheap. A long one is refreshed only after enough time or traffic.
 bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace& space,
                                   Nanos now) const {
   const Tenant* const tenant = space.tenant.load();
@@ -47,9 +45,8 @@ bool RegisteredPrefixes::is_stale(const RegisteredPrefix& chain, const Namespace
                             : pool_bytes_;
   const Nanos ttl =
       planned_.is_active(clock_.current()) ? timing.cluster.chain_stamp : timing.cluster.chain_ttl;
-  // The refresh threshold is randomised. Otherwise the tensor-parallel ranks of a prompt would
-  // always refresh their access times in the same order, and the same rank's blocks would always be
-  // evicted first.
+  // Add jitter, so that tensor-parallel ranks refresh their access times in varying order.
+  // Otherwise the same rank's blocks would always be the oldest, and be evicted first.
   const uint64_t most = room / kStaleShare - mix(chain.batch) % (room / kStaleShare / 2 + 1);
   return chain.keys.size() < kLongChainBlocks || now - chain.stamped_at >= ttl ||
          used_bytes() - chain.used_bytes >= most;

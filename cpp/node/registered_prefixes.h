@@ -7,9 +7,9 @@
 //   2. A later put passes that id to resume(), adds its new keys, and calls keep() again.
 //   3. If the node no longer knows the id, the client registers the prefix again.
 //
-// Appended blocks get the same last-access time as their prefix, so that the prefix is not evicted
-// before them. Only an occasional put refreshes that time for all blocks. In a cluster, each node
-// knows only its own part of a prefix.
+// Appended blocks inherit their prefix's last-access time, so that LRU does not evict the prefix
+// first. An occasional put refreshes the whole prompt. In a cluster, each node tracks only its own
+// blocks.
 // Threads: any. One call owns a prefix from resume() to keep(). The class reads no clock.
 // REQUIRES: callers hold no stripe lock.
 #pragma once
@@ -23,7 +23,8 @@ namespace kvstore {
 struct RegisteredPrefix {
   std::vector<BlockKey> keys;
   std::vector<uint16_t> depths;
-  uint64_t batch = 0;  // The whole prefix was last touched at this BatchClock time.
+  // Holds the BatchClock time at which all of the prefix's blocks were last refreshed.
+  uint64_t batch = 0;
   Nanos stamped_at = 0;
   // Holds the value of used_bytes() when the prefix's access times were last refreshed.
   uint64_t used_bytes = 0;
@@ -56,14 +57,14 @@ class RegisteredPrefixes {
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Records accesses to other blocks. Each such access moves the registered prefixes closer to LRU
-  // eviction, so their access times must be refreshed sooner.
+  // Counts accesses to `blocks` blocks as traffic. Traffic pushes prefixes towards LRU eviction, so
+  // it determines when they need refreshing.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 
  private:
   struct Kept {
-    uint64_t name;  // The name is a hash of the prefix's id and namespace.
+    uint64_t name;  // Holds a hash of the prefix's id and namespace.
     Nanos since;
     RegisteredPrefix chain;
   };

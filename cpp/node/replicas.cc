@@ -84,7 +84,7 @@ void Replicas::lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent
                      stripe->ref(id), table_.found(stripe, id).extents, std::nullopt, &space});
     table_.lease(stripe, id);
     num_lent_.fetch_add(1);
-    return false;  // Another namespace may have the same key.
+    return false;  // Keep searching, because another namespace may have the same key.
   });
   if (lent->size() > before || tier_index_.tier() == nullptr) return;
   for (const Namespace* const space : namespaces_.all()) {
@@ -112,8 +112,8 @@ bool Replicas::refuses(const BlockKey& key, Nanos now) const {
 }
 
 std::optional<Pool::Taken> Replicas::reserve(const wire::CopiedBlock& block, Nanos now) {
-  // An incoming replica normally evicts only blocks older than itself. With an SSD tier it may also
-  // evict newer blocks, since they move to the SSD and are not lost.
+  // Without an SSD tier, evicted blocks are lost, so a replica may evict only blocks older than
+  // itself. With an SSD tier, it may evict blocks of any age.
   const Stamp stamp = make_stamp(BatchClock::at(now, block.age), block.depth);
   auto taken = evictor_.take_slot(block.length, {tier_index_.status().online ? kNoStamp : stamp});
   if (taken) num_reserved_.fetch_add(1);
@@ -135,8 +135,8 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // The sending node reports how long ago the block was put. It measured that age after `asked_at`,
-  // so subtracting the age from `asked_at` gives the earliest possible time of the put.
+  // Convert the put's age, as reported by the sender, to a local time. Counting back from
+  // `asked_at` ensures that network delay cannot make the put look newer than it is.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

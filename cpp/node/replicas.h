@@ -37,15 +37,15 @@ class Replicas {
   // ---- orders from the master, whose keys carry no namespace
   // Updates the access times of blocks whose replicas were accessed on other nodes.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes the blocks that were copied to other nodes while this node was draining. A block with a
-  // persistent pin is kept, because its new replica may not be pinned.
+  // Removes the blocks that a drain has copied to other nodes. Blocks with a persistent pin stay,
+  // because their copies might not be pinned.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   // Returns whether any namespace has a block with this key in DRAM.
   bool holds_in_memory(const BlockKey& key) const;
-  // Returns true if incoming replicas of this key are refused for now. That happens when so many
-  // blocks were removed recently that the node cannot tell whether this key was among them.
+  // Returns true if replicas of this key are temporarily refused. After a burst of removals the
+  // node cannot remember every removed key, so a replica might bring a removed block back.
   bool refuses(const BlockKey& key, Nanos now) const;
   // Allocates a slot for an incoming replica. The replica keeps its original age, so it may
   // displace only older blocks.

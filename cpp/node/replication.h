@@ -17,8 +17,8 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // A block counts as hot for a remote host once that host reads it kHotReads times within a time
-  // window. It counts as hot for the whole cluster once all remote reads add up to kBusyReads.
+  // A block becomes hot after kHotReads reads from one remote host, or kBusyReads reads from all
+  // remote hosts together, within one time window.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.
@@ -50,13 +50,12 @@ class ReplicationState {
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  // Starts draining the node. If a drain is already running, keeps whichever scope covers more
-  // blocks.
+  // Starts draining the node. If a drain is already running, its scope can only be widened.
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // Records the blocks that, according to the master, have been copied off this draining node. A
-  // new `scan` number means that the master has started over, so the earlier list is discarded.
+  // Records blocks that a drain has copied to other nodes. A new `scan` number means that the
+  // master has restarted its scan, so the earlier records are discarded.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
   // Returns and clears the list of blocks that a drain has copied to other nodes. The list is kept
   // only for drains that an operator started.
@@ -72,7 +71,7 @@ class ReplicationState {
   void begin_dry_run();
   void end_dry_run(wire::DrainStage stage, const wire::DryRun& result = {});
 
-  // Identifies the cluster's membership as of the latest reply from a master.
+  // Holds a hash of the cluster's member list, as last received from a master.
   std::atomic<uint64_t> member_records{0};
 
  private:

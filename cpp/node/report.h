@@ -4,8 +4,8 @@
 //   2. Each master's reporter calls begin(), sends the changes, and calls end() on the reply.
 //   3. done(7) becomes true, and the put returns.
 //
-// Threads: any. Each master has its own reporter thread, and only that thread may pass the master's
-// index to a method.
+// Threads: any. A method that takes a master's index may be called only by that master's reporter
+// thread.
 #pragma once
 
 #include <array>
@@ -33,8 +33,8 @@ class ReportRounds {
   // Asks for all block changes so far to be reported to the masters at once. Returns the report's
   // sequence number, which can be passed to done().
   uint64_t next();
-  // Sends this node's per-tenant usage to the masters, and waits for them to reply with the
-  // cluster-wide totals. Gives up at the deadline.
+  // Sends each tenant's local usage to the masters, and waits until the cluster-wide totals arrive
+  // or the deadline passes.
   void exchange_uses(Nanos until);
   // Returns how many times exchange_uses() has been called.
   uint64_t uses_wanted() const { return uses_wanted_.load(); }
@@ -45,8 +45,8 @@ class ReportRounds {
   // wait for such a master until it replies again. Returns whether any responsive master is left.
   bool give_up(uint64_t round);
 
-  // Returns how long a put waits for the masters to acknowledge its new blocks. That can take two
-  // round trips, since an earlier report to the masters may still be in flight.
+  // Returns how long a put waits for the masters to acknowledge its blocks. The timeout allows for
+  // two round trips, since an earlier report may have to finish first.
   Nanos put_wait() const;
 
   uint64_t begin(size_t master);

@@ -20,10 +20,9 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // A put also refreshes the access times of the prompt's earlier blocks, from first to last, so
-  // that no block is ever evicted before the blocks that follow it. That is too slow for long
-  // prompts, so there the new blocks take over the earlier blocks' access time instead
-  // (registered_prefixes.h).
+  // A put refreshes its prefix's access times, first block first, so that LRU does not evict the
+  // prefix before the new blocks. For a long prefix that is too slow, so the new blocks inherit the
+  // prefix's access time instead (registered_prefixes.h).
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -46,7 +45,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = registered && lacks_room;
     const KeySpan skipped = whole ? KeySpan(registered->keys) : prefix;
-    // The extra capacity lets begin_grace() append the new keys without allocating.
+    // Reserve room for the put's new keys, so that begin_grace() can append them without
+    // allocating.
     batch->skipped.reserve(skipped.size() + count);
     batch->skipped.assign(skipped.begin(), skipped.end());
     if (whole) batch->skipped_depth = registered->depths.front();
@@ -64,9 +64,9 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   return batch;
 }
 
-// Returns false if the put is a duplicate, or if its abort overtook it:
+// Returns false if the put is a duplicate or was already aborted. An abort can arrive first:
 //   1. A client sends a reserve request, times out, and aborts on another connection.
-//   2. The abort arrives first, and close() records the attempt id in given_up_.
+//   2. The abort arrives, and close() records the attempt id in given_up_.
 //   3. The reserve request arrives and is refused here, so no slots leak.
 bool Session::begin_attempt(const Id& attempt) {
   const std::lock_guard lock(mutex_);
@@ -112,8 +112,8 @@ bool Session::touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number) 
   return held;
 }
 
-// Returns the node's record of the prompt prefix that this put extends. If there is no such record,
-// builds one from the keys in the request.
+// Looks up the registered prefix that precedes the put's blocks. If none is found, builds one from
+// the request's keys.
 RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   const uint64_t id = request.after.value_or(request.prefix_id());
   if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
@@ -130,9 +130,8 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// If the client extends a prefix that this node does not know, the node records only the keys in
-// the message. It keeps replying "unknown" until the client resends the prefix from its first
-// block.
+// If the message continues an unknown prefix, the reply has `known` set to false. Later replies do
+// too, until the client resends the prefix from its first block.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -195,8 +194,8 @@ bool Session::reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwrit
   if (stuck_bytes(now) > limits_.stuck_bytes_max) return false;
   const std::lock_guard lock(mutex_);  // Other threads can now reach the batch via grants_.
   if (batch.given_up || !grants_.contains(batch.id.high)) return false;
-  // A put may evict only blocks older than its own timestamp, so the retry takes a new timestamp.
-  // Otherwise it could not evict any block accessed since the first try.
+  // A put may evict only blocks older than its own timestamp. Take a new timestamp, so that the
+  // retry has more blocks to choose from.
   const uint64_t number = batch.put_at = blocks_.clock.next(now);
   if (!batch.skipped.empty())
     batch.parent_held = touch_prefix(batch.skipped, batch.skipped_depth, number);
@@ -245,7 +244,8 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
   }
   for (size_t i = 0; i < batch->items.size(); ++i) {
     if (results[i] == Status::kExists && batch->version != space_.version.load()) {
-      results[i] = Status::kStale;  // The block existed at reserve time, but was cleared since.
+      // The put skipped this block as already stored, but its namespace has since been invalidated.
+      results[i] = Status::kStale;
     }
     GrantBatch::Item& item = batch->items[i];
     if (results[i] == Status::kOutOfSpace) blocks_.note_refusal(item.key, space_);
@@ -357,8 +357,7 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
     }
     return true;
   });
-  // Lookups of a prompt's prefix are left out of the hit counters, because the client's earlier
-  // match call has already counted those blocks.
+  // Do not count hits for a prefix read, because the client's match call has already counted them.
   if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
@@ -403,8 +402,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // num_needs keeps the pool's memory from being freed if the node dies. A zero-copy view that was
-  // revoked stays counted, because its client may still be reading.
+  // A client may still be reading a revoked zero-copy view, so leave that view counted in
+  // num_needs. A nonzero count keeps the pool's memory allocated if the node dies.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -432,8 +431,8 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // The lowest bit is set to distinguish this ticket from a multi-node ticket, whose low bits are
-  // zero (client/cluster_reader.cc).
+  // Set the lowest bit to mark a single-node ticket. Multi-node tickets have that bit unset
+  // (client/cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }
@@ -448,8 +447,7 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // Register as a reader of the issuing session's leases, so that they cannot be released while
-  // this session copies them.
+  // Start a read, so that the other session cannot release the leases while they are being copied.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
@@ -500,10 +498,11 @@ void Session::forget_pins(const BlockKey& key) {
   timed_keys_.erase(key);
 }
 
-// An unpin is matched with the session's own pin even if that block is gone:
-//   1. Session A pins a block, and session B removes it.
+// A session's own pin is always released first, even if its block was removed. This protects other
+// clients' pins:
+//   1. Session A pins a block, and session B removes the block.
 //   2. B puts the same key again, with a persistent pin.
-//   3. A's unpin consumes its stale pin, and leaves B's persistent pin alone.
+//   3. A unpins the key. Only A's stale pin is released, and B's pin stays.
 bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
   {
     const std::lock_guard lock(mutex_);

@@ -1,11 +1,12 @@
 // A Session holds one client's state at a node: its *grants* (slots reserved for writing), its
 // *leases* (blocks held for reading) and its pins.
 //
-// Write slots and read leases are taken and released in batches, each with a random id, so a late
-// commit or abort cannot affect another put. An ordinary lease may be revoked after its deadline if
-// no read is in progress, but a zero-copy view lasts until it is released. A lease does not cover a
-// block that is put again under the same key. Write slots are freed only by commit or abort; after
-// their deadline they count as stuck.
+// Slots and leases are taken in batches. Each batch has a random id, so a late commit or abort
+// cannot affect another put. A put's slots stay reserved until its commit or abort, even past the
+// deadline, when they count as stuck.
+//
+// An expired lease may be revoked unless a read is in progress. Zero-copy views never expire. A
+// lease protects one stored block, not a later block with the same key.
 //
 // Threads: any. The session's mutex is taken before any stripe's lock. The class reads no clock.
 // Ownership: end() releases everything except views, and end_all() releases the views too.
@@ -33,18 +34,18 @@ struct SessionLimits {
   Nanos lease = NodeOptions{}.lease_ns;
   Nanos grant = NodeOptions{}.grant_ns;
   uint64_t view_bytes_max = 0;
-  // A session gets no more slots while its expired, uncommitted puts hold more bytes than this.
+  // If a session's timed-out puts still hold more than this many bytes, its new puts get no slots.
   uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  // Points to a counter in shared memory of the prefix hits and zero-copy views that clients still
-  // hold. If the node dies, clients free the pool's memory only if this counter is zero.
+  // Points to a shared-memory counter of the leases that clients read directly from the pool. While
+  // it is nonzero, the pool's memory is not freed, even if the node dies.
   std::atomic<uint32_t>* num_needs = nullptr;
-  // True while the node shuts down for a warm restart. Ending a session then does not free its
-  // slots if the client maps the pool and so may still access them.
+  // True while the node shuts down for a warm restart. The slots of shared-memory clients then stay
+  // allocated, because those clients may still access them.
   std::atomic<bool> keeping_pool{false};
-  // After this time the masters may have dropped this node from the cluster. Clients would then
-  // stop sending it upserts, so its objects may be outdated (member/membership_lease.h).
+  // Holds the expiry time of the node's cluster membership (member/membership_lease.h). After that
+  // time the node may miss upserts, so its objects may be stale.
   std::atomic<Nanos> listed_until{kNever};
 };
 
@@ -74,58 +75,55 @@ class Session {
   wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Tries again to reserve slots for the blocks that got kOutOfSpace, after refreshing the prompt's
-  // access times. Returns whether any block succeeded. If the `unwritten` flag is set and the SSD
-  // has a write backlog, blocks are evicted without being copied to the SSD.
+  // Retries the blocks that got kOutOfSpace, and returns whether any now has a slot. The
+  // `unwritten` flag allows eviction to drop blocks instead of waiting for a busy SSD.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
-  // Commits the reserved blocks before index `end`, and aborts the rest with the status
-  // `otherwise`. An incompletely written block gets kCancelled. Returns each block's result, or
-  // nullopt if the put is unknown or still being written.
-  // Neither commit() nor abort() changes the batch's statuses, because a request that waits for
-  // space on another connection may be reading them.
+  // Commits the blocks before index `end`. The others fail with the status given in `otherwise`,
+  // and partly written blocks fail with kCancelled. Returns each block's result, or nullopt if the
+  // put is unknown or still being written.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
+  // Neither abort() nor commit() modifies GrantBatch::statuses, because a request on another
+  // connection may be reading them.
   bool abort(const Id& id);
   // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
   // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
   // write.
   bool begin_write(GrantBatch& batch);
   bool end_write(GrantBatch& batch);  // Returns true if this freed an aborted put's slots.
-  // Stops a put from accepting more writes, and returns the put so that the caller can commit or
-  // abort it. If a write is still in progress, sets `*written` to false, and the put is aborted
-  // when that write ends. If the id is unknown, returns null and refuses any later put with that
-  // id.
+  // Closes a put to further writes, and returns it. If a write is still running, sets `*written` to
+  // false and aborts the put after that write. For an unknown id, returns null and refuses any
+  // later put with that id.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
-  // Leases the requested blocks that are in DRAM. If the `run` flag is set, stops at the first
-  // miss. The `begin_read` flag also starts a read, so that the leases cannot expire. With the
-  // `defers` flag, blocks on SSD are listed for the client to request again, and are not counted as
-  // misses.
+  // Leases the requested blocks that are in DRAM. The flags are:
+  //   `run`: stop at the first miss.
+  //   `begin_read`: also start a read, so that the leases cannot expire.
+  //   `defers`: tell the client to retry blocks on SSD, instead of counting them as misses.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      Nanos now, bool begin_read = false, bool defers = false);
   // Returns the leases with this id, or null if they were released or revoked.
   std::shared_ptr<LeaseBatch> leases(uint64_t id) const;
   // After begin_read() returns true, the leased blocks stay in place until end_read().
   bool begin_read(LeaseBatch& batch);
-  // Returns true if the leases were released now, because release() was called during the read.
+  // Ends a read. Returns true if this completes a release() that was waiting for the read.
   bool end_read(LeaseBatch& batch);
   Released release(LeaseBatch& batch);
   // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended
-  // or view_bytes_max would be exceeded. Set `guess` if the client may not need the views; the
-  // limit is then halved.
+  // or view_bytes_max would be exceeded. Speculative views (`guess`) may use only half of that
+  // limit.
   bool make_view(LeaseBatch& batch, bool guess = false);
   // Returns a ticket with which another process can read these blocks. A new ticket gets the id
   // `name`, or a random id if `name` is zero.
   Id ticket(LeaseBatch& batch, const Id& name = {});
-  // Returns the leases for which this session issued `ticket`, or null if it no longer holds them.
-  // Another session can share them through adopt().
+  // Looks up this session's leases by their ticket. Returns null if they have been released.
   std::shared_ptr<LeaseBatch> find_ticket(const Id& ticket);
   std::shared_ptr<LeaseBatch> adopt(Session& issuer, LeaseBatch& batch, Nanos now);
 
   // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  // Sets the client id under which pins with a deadline are recorded, so that any session of the
-  // same client can release them (wire::Apply::owner).
+  // Sets the client id that owns this session's timed pins, so that the client can release them
+  // from any of its sessions (wire::Apply::owner).
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
   // Releases one of this session's pins on the key. If the session has none and `or_kept` is set,
@@ -173,7 +171,7 @@ class Session {
     uint32_t count = 0;
   };
   static constexpr size_t kGivenUpMax = 256;
-  // Pins of removed blocks are cleaned up only once the session has at least this many pins.
+  // A session scans for pins on removed blocks only when it has at least this many pins.
   static constexpr size_t kPinsKept = 1024;
   std::shared_ptr<GrantBatch> find_grants(const Id& attempt) const;
   bool touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number);
@@ -210,12 +208,11 @@ class Session {
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
   uint64_t num_asked_ = 0;  // Sums LeaseBatch::weight() over leases_.
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  // Holds the keys that this session pinned with a deadline. A key stays here after its pin
-  // expires. Otherwise the client's late unpin would find no pin of its own, and would release the
-  // block's persistent pin instead.
+  // Holds the keys that this session pinned with a deadline. Expired keys stay here, so that a late
+  // unpin is recognised and does not release someone else's persistent pin.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
-  // True once the session has ended. A request that races with the end releases its slots at once.
+  // True once the session has ended. Requests that are still running must then release their slots.
   bool over_ = false;
 };
 

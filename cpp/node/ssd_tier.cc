@@ -8,8 +8,8 @@ constexpr Nanos kUpkeep = 1'000 * kMillisecond;
 // save() waits at least this long for its last writes, even past its deadline.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// When a tenant exceeds its SSD quota, blocks accessed within this time are not evicted, since a
-// get may still be reading them.
+// SSD quota enforcement spares blocks accessed within this time, since a get may still be reading
+// them.
 constexpr Nanos kLongGet = 5'000 * kMillisecond;
 // The journal stores each namespace's tenant under a key made of this character and the namespace's
 // digest.
@@ -244,9 +244,8 @@ void SsdTier::end_restore(Blocks& blocks, Promoter& promoter) {
   disks_->want_work();
 }
 
-// Loads the blocks that were pinned before the restart into DRAM, and pins them again. The pins are
-// then erased from the SSD's journal, so that a later restart cannot restore a pin that a client
-// has since released.
+// Restores the pins saved at shutdown, by loading their blocks into DRAM and pinning them. The
+// saved pins are then erased from the journal, so that they are restored only once.
 void SsdTier::restore_pins() {
   constexpr size_t kPinsAtOnce = 64;
   const std::lock_guard lock(pins_mutex_);
@@ -276,10 +275,11 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  // restore_pins() erases pins from the journal, so it must finish before new pins are saved below.
-  // Calling it here also waits for a call that is running on another thread.
+  // Finish restoring the old pins first. That step erases pins from the journal, so running it
+  // later could erase the ones saved below.
   restore_pins();
-  disks_->end_plans();  // The code below needs the SSD to evict by age, not by hints.
+  // Switch the SSD to LRU eviction, because the code below protects blocks by their access times.
+  disks_->end_plans();
   // Pinned blocks get the current time as their access time, so that the SSD does not evict them to
   // make room for the other blocks being saved.
   const Stamp now = make_stamp(blocks.clock.next(monotonic_now()), 0);
@@ -291,8 +291,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
       if (entry.has(Entry::kKept)) blocks.order.touch(stripe, id, now, false);
       const Stamp stamp = blocks.order.stamp_of(stripe, id);
       const Namespace& space = blocks.namespaces.at(entry.name_space());
-      // If the block is already on the SSD, update that copy's access time, so that the SSD does
-      // not evict it to make room for an older block.
+      // If the block is already on the SSD, refresh its access time there, so that saving older
+      // blocks does not evict it.
       blocks.tier_index.touch(stripe, blocks.stripes.name(entry.key, space), stamp,
                               stripe->replicas[id]);
       const uint64_t length = std::max(kDiskAlign, disk_aligned(stripe->header(id).length));
@@ -301,8 +301,8 @@ uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
     });
   });
   std::ranges::sort(by_age, std::greater());
-  // Writing stops at the tier's capacity, or older blocks would overwrite the newer ones just
-  // saved.
+  // Blocks are saved newest first. Stop at the SSD's capacity, because further writes would
+  // overwrite those newest blocks.
   uint64_t room = disks_->bytes_to_save();
   for (const auto& [stamp, ref, bytes] : by_age) {
     if (bytes > room || monotonic_now() >= deadline) break;

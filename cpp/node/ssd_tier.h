@@ -27,9 +27,9 @@ class SsdTier final : public Tier {
       Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads);
   void restore(Blocks& blocks, size_t disk, const RegionLines& lines);
   void end_restore(Blocks& blocks, Promoter& promoter);
-  // Before a shutdown, writes DRAM blocks to the SSD, most recently used first, until the deadline.
-  // If the pool is preserved for a warm restart, only blocks with a persistent pin are written.
-  // Returns the number of pinned blocks that will be lost.
+  // Saves DRAM blocks to the SSD at shutdown, newest first, until the deadline. A warm restart
+  // preserves DRAM, so it saves only blocks with a persistent pin. Returns the number of pinned
+  // blocks that will be lost.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;

@@ -1,13 +1,11 @@
-// StaleMark lets clients remove blocks even while the node's SSD journal is too slow to record
-// that. The masters then mark the node's disks as stale. If the node restarts while marked, it
-// empties its disks, so that removed blocks cannot reappear (wire::Missed::kDisks).
+// StaleMark keeps a slow SSD journal from delaying block removals. Instead of waiting for the
+// journal, the node asks the masters to mark its disks as stale. A node that restarts with this
+// mark wipes its disks, so removed blocks cannot reappear (wire::Missed::kDisks).
 //
-//   1. A removal times out waiting for the journal, and calls want().
-//   2. The node's reports carry the mark until a master has stored it. Removals then stop waiting
-//      for the journal.
-//   3. The journal catches up, and member/restoration.h calls end(). Removals wait for it again.
-//   4. Once the journal also has the removals of step 2, the node asks the masters to erase the
-//      mark.
+//   1. A block removal times out waiting for the SSD journal, and calls want().
+//   2. A master marks the node's disks as stale. Removals now skip the wait.
+//   3. The journal catches up, and member/restoration.h calls end(). Removals wait again.
+//   4. Once all earlier removals are journaled, the node asks the masters to erase the mark.
 //
 // Threads: any.
 #pragma once
@@ -21,8 +19,7 @@ namespace kvstore {
 
 class StaleMark {
  public:
-  // True if the masters keep durable records of the nodes, which they need in order to mark this
-  // node's disks as stale.
+  // True if the masters have durable storage, without which they cannot mark disks as stale.
   std::atomic<bool> is_possible{false};
 
   void want() {
@@ -37,7 +34,8 @@ class StaleMark {
   uint64_t end() { return name_.exchange(0); }
 
  private:
-  static constexpr uint64_t kNoName = 2;  // Real mark ids are odd, so 2 matches none of them.
+  // This value means "no mark". It cannot match a real id, because those are odd.
+  static constexpr uint64_t kNoName = 2;
   std::atomic<uint64_t> name_{0}, stored_{kNoName};
 };
 

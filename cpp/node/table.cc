@@ -58,7 +58,8 @@ Status BlockTable::insert(Committing& block, Origin origin, EntryRef* leased) {
   return Status::kOk;
 }
 
-// Returns kOk if the block may be inserted. `block.from` then refers to its SSD copy, if any.
+// Returns kOk if the block may be inserted. On success, `block.from` locates the block's SSD copy,
+// if there is one.
 Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Committing& block,
                          Origin origin) {
   if (block.version != name.space.version.load()) return Status::kStale;
@@ -72,11 +73,12 @@ Status BlockTable::admit(const LockedStripe& stripe, const BlockName& name, Comm
       if (block.replicas > 1) uses_.turn_on();
       return Status::kExists;
     }
-    drop(stripe, id, Reason::kCleared);  // The old entry was cleared, but not yet freed.
+    // The existing entry belongs to an older version of the namespace, so replace it.
+    drop(stripe, id, Reason::kCleared);
   }
   const auto in_tier = tier_index_.find(stripe, name);
-  // A block restored by a warm restart may have been put again and written to the SSD meanwhile.
-  // The SSD copy counts as the same block only if the checksums match.
+  // During a warm restart, a client may have stored new data under this key. Compare checksums to
+  // tell whether the SSD holds the block being restored or a newer one.
   if (origin == Origin::kRestart && in_tier) {
     const auto copy = tier_index_.tier()->find(*in_tier);
     if (copy && std::ranges::equal(copy->record.parts, block.parts)) block.from = in_tier;
@@ -98,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // A full SSD tier may accept only blocks that have been reused. A replica from another node is
-  // marked as reused, so that moving between nodes does not cost a block its place on SSD.
+  // Mark replicas from other nodes as reused, because a full SSD may admit only reused blocks.
+  // Otherwise a popular block could be refused there just because it changed nodes.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -115,8 +117,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
-  // While the block is in DRAM, its SSD copy is redundant and can be evicted first. drop() undoes
-  // this when the block leaves DRAM.
+  // The block is now in DRAM, so mark its redundant SSD copy evict-first. drop() removes the mark
+  // when the block leaves DRAM.
   if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
@@ -179,8 +181,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // If a block is already stored, a cluster client only touches it instead of putting it again. A
-  // touch must therefore give the same brief protection from eviction as a put.
+  // Briefly protect the block from eviction, as a put would. Cluster clients send a touch instead
+  // of a put when the block is already stored.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -331,8 +333,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// Unpins and block removals share one table of tombstones. To keep them apart, an unpin is recorded
-// under the bitwise complement of the block's fingerprint.
+// The unpin's tombstone uses the inverted fingerprint as its key, so that it is not mistaken for a
+// removal of the block.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -367,7 +369,8 @@ bool BlockTable::remove(const BlockKey& key, const Namespace& space, bool* was_k
   return id != kNotHere || in_tier;
 }
 
-// The SSD tier is scanned both before and after DRAM, since blocks may move between them meanwhile.
+// Scans the SSD, then DRAM, then the SSD again, so that a block moving between the tiers is not
+// missed.
 size_t BlockTable::remove_all(const Namespace& space) {
   std::deque<BlockKey> keys;
   const auto in_tier = [&](const LockedStripe&, const TierBlock& one) {
@@ -411,7 +414,8 @@ void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
   clears_swept_.store(clears);
 }
 
-// DRAM is swept before the SSD tier, since the evictor may demote a cleared block meanwhile.
+// Frees the blocks of old namespace versions. DRAM is scanned before the SSD, so that a block
+// demoted during the scan is not missed.
 void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
@@ -482,12 +486,11 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
   stripe->free(id);
 }
 
-// Returns the cause to report when a client later misses this dropped block. A block that the
-// eviction plan chose is reported as evicted from the SSD even if it was never written there,
-// because the plan treats DRAM and SSD as one cache.
+// Returns the cause to report when a client later misses this dropped block.
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
+    // The eviction plan treats DRAM and SSD as one cache, so its victims count as SSD evictions.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;

@@ -48,11 +48,12 @@ struct Committing {
   uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
   // For a replica from another node, holds the BatchClock time at which the copy was requested.
   uint64_t copied_at = 0;
-  // Holds the BatchClock time at which a client put the block. For a replica from another node it
-  // is zero, unless the block was recently removed and then put again.
+  // Holds the BatchClock time of the client's put, for comparison with recent removals of the key.
+  // A replica has zero here unless its key was recently removed and put again.
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
-  bool reused = false;  // True if the block had been reused before a warm restart.
+  // In a warm restart, true if the previous process saw the block being reused.
+  bool reused = false;
   Exemption exemption = Exemption::kNone;
 };
 
@@ -90,27 +91,27 @@ class BlockTable {
   // Returns whether any of the blocks is on SSD but not in DRAM. If the `run` flag is set, the
   // search stops at the first key that the node does not hold.
   bool any_demoted(KeySpan keys, const Namespace& space, bool run) const;
-  // Updates a block's last-access time, and returns whether the node holds the block. Pass `used` =
-  // false if this is not a hit, and the block only has to outlive the later blocks of its prompt.
+  // Updates a block's last-access time, and returns whether the node holds the block. The `used`
+  // flag says whether the access counts as a cache hit.
   bool touch(const BlockName& name, Stamp stamp, bool used);
   // Leases a block in DRAM and updates its last-access time. Returns nullopt on a miss.
   std::optional<Found> lease(const BlockName& name, Stamp stamp, bool used = true);
   // Raises the block's target replica count to at least `replicas`.
   void want(const BlockName& name, uint8_t replicas);
-  // Records an access to the block's replica on another node. Unlike touch(), this is not reported
-  // to the master.
+  // Updates a block's last-access time because another node's replica was accessed. The update is
+  // not reported back to the master.
   void refresh(const BlockName& name, Stamp stamp, uint8_t replicas);
   void lease_again(EntryRef ref);  // REQUIRES: the entry is already leased.
   void release(EntryRef ref);
 
-  // Pins are reference-counted. Pass the generation from pin() to unpin(), so that an old unpin
-  // cannot affect a block that was put again under the same key.
+  // Pins are reference-counted. Pass `*generation` on to unpin(), so that a late unpin cannot
+  // affect a newer block with the same key.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
   // Sets or releases the block's persistent pin, which outlives all sessions. Returns false if the
-  // block is not in DRAM, the pin is refused, or there is no pin to release. Set `moved` if the
-  // block was already pinned on another node or before a restart.
+  // block is not in DRAM, the pin is refused, or there is no pin to release. Set `moved` for a pin
+  // carried over from another node or a restart.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
   // Releases the persistent pin, and leaves a tombstone so that a replica already in flight does
   // not bring the pin back (see unkept_since()).
@@ -195,8 +196,7 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
-  // These counters track the clear() calls that left memory for sweep_cleared() to free, and how
-  // many of those sweeps are done.
+  // These count the background sweeps that clear() has requested, and those that have finished.
   std::atomic<uint64_t> clears_{0}, clears_swept_{0};
   BlockCounters counters_;
 };

@@ -30,8 +30,8 @@ std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp sta
   return block;
 }
 
-// The scan releases the lock between hash buckets, and a rehash at that point would reorder them.
-// It therefore raises max_load_factor until it is done.
+// Rehashing is disabled during the scan by raising max_load_factor. The scan releases the lock
+// periodically, and a rehash would make it skip blocks.
 void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
   constexpr size_t kStep = 256;
   constexpr float kNeverFull = 1 << 20;

@@ -32,8 +32,8 @@ class TierIndex {
   // Calls Tier::touch() for the block. Returns nullopt if it has no readable SSD copy.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas);
-  // Commits a block that was written to the SSD. Replaces any unusable older copy, that is, one on
-  // an offline disk or one whose namespace has been cleared since.
+  // Commits a block that was written to the SSD. Replaces any older copy that is on an offline disk
+  // or belongs to an old namespace version.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
   // Erases the block's SSD copy, even on an offline disk. Returns whether there was one.
   bool erase(const LockedStripe& stripe, const BlockName& name);
@@ -53,8 +53,8 @@ class TierIndex {
   // Erases a block that the SSD tier is evicting or has found corrupt. Returns false if the block
   // is already gone, or if its eviction was cancelled because it has just been accessed.
   bool lose(const TierBlock& block, bool evicted);
-  // Indexes a block found on disk at startup. Returns false if the block was cleared or is already
-  // indexed. `space` must be the record's namespace.
+  // Indexes a block found on disk at startup. Returns false if the block is already indexed or
+  // belongs to an old namespace version. `space` must be the record's namespace.
   bool restore(TierRef ref, const BlockRecord& record, const Namespace& space);
   // Reports all blocks to the masters again. The tier calls this when a disk goes offline or
   // returns.

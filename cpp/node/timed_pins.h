@@ -1,8 +1,8 @@
 // TimedPins holds the pins that expire at a deadline. They outlive the session that set them, and
 // count against the tenant's quota like any pin. Each owner has at most one per block.
 //
-// A *soft* pin, as in Mooncake, may also end early. A namespace's soft pins cover at most a quarter
-// of the pool, and are released when a put finds no space or a hard pin is refused.
+// A *soft* pin, as in Mooncake, is released early if a put or a hard pin needs the space. A
+// namespace's soft pins may cover at most a quarter of the pool.
 // Threads: any. mutex_ is taken before any stripe's lock. The class reads no clock.
 #pragma once
 

@@ -33,9 +33,9 @@ class Tombstones {
   // Returns true while all incoming replicas are refused, because there were too many removals to
   // track individually.
   bool covers_all(uint64_t now) const { return now < all_until_; }
-  // Returns whether a block may be committed. A replica is refused if its key was removed after the
-  // original put, at `put_at`. `copied_at` is when the replica was requested, or zero for a
-  // client's put. If a removed key is put again, the time is recorded for put_again().
+  // Returns false for a replica that would bring back a removed block. `put_at` is the time of the
+  // original put. `copied_at` is the time of the copy request, or zero if the block comes from a
+  // client. Also records the put's time for put_again().
   bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
     const bool copied = copied_at != 0;
     if (copied && covers_all(copied_at)) return false;

@@ -16,9 +16,8 @@ constexpr Nanos kCopyShare = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// Returns whether a get may skip the blocks that are on SSD and let the client request them again.
-// If they have already failed to load and pinned blocks fill all of DRAM, such a retry is
-// pointless.
+// Returns whether a get may tell the client to retry the blocks that are on SSD. A retry is
+// pointless if pinned blocks fill all of DRAM, because nothing can be loaded.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
   const uint64_t pinned = node.blocks().quotas.num_pinned();
@@ -76,8 +75,8 @@ void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimi
   Interrupt::block([&] {
     RoomWait room(*node_);
     while (true) {
-      // attempt() must precede the check for cancellation, so that a cancel that arrives just after
-      // the check still ends the sleep below.
+      // Call attempt() before checking for cancellation. In the other order, the wakeup from a
+      // cancel could be lost.
       room.attempt();
       if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
           room.useless(grants.num_granted()) || limits.passed())
@@ -105,8 +104,8 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
-  // New blocks are protected from eviction for a short time. Advance the clock so that this time
-  // counts from the commit, not from the start of the write.
+  // Advance the clock, so that the new blocks' brief protection from eviction starts at the commit
+  // rather than at the start of the write.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
@@ -179,8 +178,8 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   };
   const auto leases = lookup_to_read(keys, for_disk, on_read);
   std::vector<bool> done(keys.size());
-  // Some blocks were copied to the caller as they arrived from the SSD. Discard such a copy if the
-  // block has since been removed or replaced.
+  // Some blocks were copied to the caller early, during the SSD read. If such a block has since
+  // been removed or replaced, zero the caller's copy.
   for (const auto& [item, entry] : copied) {
     const std::optional<Found>& found = leases->items[item];
     done[item] = found && found->entry == entry;
@@ -260,8 +259,8 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
-// Fetch the list of changed keys before looking up `keys`. A block that changes after its lookup is
-// then sure to be reported by the next call.
+// Collects the pending changes before looking up `keys`, so that any change after the lookup is
+// reported by the next call.
 wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
@@ -380,8 +379,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  // Removing blocks also advances the logical clock, so that the tombstones of those blocks record
-  // the current time.
+  // Touches need the current time as an access time. Removals and unpins need it for tombstones.
   const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
@@ -434,8 +432,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// If a block is in DRAM but cannot be pinned, the tenant has reached its pin limit. Unless the new
-// pin is itself soft (best-effort), the namespace's soft pins are then released to make room.
+// Pins a block. If a hard pin fails because of the tenant's pin limit, releases the namespace's
+// soft (best-effort) pins and tries again.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();

@@ -73,7 +73,7 @@ class LocalTransport final : public Transport {
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
-  // Blocks in the SSD tier are promoted first, until the deadline.
+  // Leases the blocks. Those on SSD are first loaded into DRAM, as far as the deadline allows.
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
   // Leases every stored block and starts a read. The caller must call end_read(), then release().
   std::shared_ptr<LeaseBatch> lookup_to_read(KeySpan keys, const CallLimits& limits,

@@ -2,9 +2,8 @@
 // updates the access times of the other replicas, and recreates any that are missing
 // (master/copy_scheduler.h).
 //
-// To limit traffic, each block's accesses are logged at most once per period. The period is a
-// fraction of the time that an unused block stays cached. A put is reported after a delay, to give
-// the client time to write the other replicas.
+// To limit traffic, repeated accesses to a block are logged only once per period. Puts are reported
+// after a delay, so that the client has time to write the other replicas.
 // Threads: any. No other lock is taken while mutex_ is held. The class reads no clock.
 #pragma once
 
@@ -27,10 +26,9 @@ class UseLog {
     Stamp stamp = 0;
     uint8_t replicas = 1;
   };
-  // Logging stays off until some block needs more than one replica. Until then, lookups save the
-  // cost of reading each block's replica count.
+  // Access logging is off until some block needs several replicas, which keeps lookups cheaper.
   bool is_on() const { return is_wanted() && clock_.timed(); }
-  // Returns whether any block has asked for several replicas, even on a node outside a cluster.
+  // Returns whether any block has had a target replica count above one.
   bool is_wanted() const { return wanted_.load(std::memory_order_relaxed); }
   void turn_on() {
     if (!is_wanted()) wanted_.store(true, std::memory_order_relaxed);

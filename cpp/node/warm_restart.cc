@@ -7,8 +7,8 @@
 namespace kvstore {
 namespace {
 
-// Each thread restores about this many blocks before the mutex is released, so that a client that
-// removes a block meanwhile does not wait long.
+// The mutex is released after this many blocks per thread, so that a restore does not hold up
+// clients' removals for long.
 constexpr size_t kSettledAtOnce = 1024;
 
 }  // namespace
@@ -108,8 +108,7 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
-// All blocks of one hash table stripe are restored by the same thread, so that they enter the
-// stripe's eviction list oldest first.
+// Each stripe of the hash table is restored by a single thread, which preserves its LRU order.
 bool WarmRestart::deal(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
   const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
@@ -126,8 +125,7 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
 
 void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   ManifestBlock block;
-  // Looking up the id of a checksum part size takes a lock, so the previous block's id is reused if
-  // the size is the same.
+  // Cache the last PartSizeId, because looking one up takes a lock.
   uint64_t part_bytes = 0;
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
@@ -210,8 +208,8 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // Blocks from the previous restart may still be waiting for a master's permission to be served.
-  // Include them in the new manifest too; the next process will ask for permission again.
+  // Finish any pending restore, so that its blocks are included in the new manifest. This is safe
+  // without a master's approval, because the next process asks for approval before serving them.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

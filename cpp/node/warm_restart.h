@@ -31,8 +31,8 @@ class WarmRestart {
   // Call this after the SSD's journals are restored, and before any client connects.
   void restore_namespaces();
   bool pending() const { return pending_.load(); }
-  // Keeps a block from being restored; call it before removing the block from the table. Returns
-  // whether the block was waiting to be restored with a persistent pin.
+  // Keeps a block from being restored. Call this before removing the block from the table. Returns
+  // true if this cancels the restore of a block with a persistent pin.
   bool note_removal(const BlockKey& key, const Namespace& space);
   // Keeps all of a namespace's blocks from being restored; call it before removing them.
   void note_removal_of_all(const Namespace& space);
@@ -55,16 +55,15 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    // If the slot contains a committed block, this lease keeps the slot from being reused.
-    // Otherwise the value is kNoEntry.
+    // This lease keeps the slot from being reused. It is kNoEntry if the slot has no committed
+    // block.
     EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
   // Lists the manifest's blocks that one thread restores or discards, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
-  // Distributes the next batch of blocks among the restoring threads. Returns false if no blocks
-  // were left.
-  // REQUIRES: the thread in settle() holds mutex_, also for the next two functions.
+  // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
+  // REQUIRES: settle() holds mutex_ while this function and the next two run.
   bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
@@ -81,8 +80,8 @@ class WarmRestart {
   // Holds the slot of each block in the manifest, or kNoSlot if it could not be allocated.
   std::vector<SlotId> slots_;
   size_t num_settled_ = 0;
-  // Both sets hold block fingerprints. removed_ has the blocks that clients removed during the
-  // restart, and pinned_ has the blocks that were pinned before it.
+  // These sets hold the fingerprints of the blocks removed during the restart, and of the blocks
+  // that the previous process had pinned.
   std::unordered_set<uint64_t> removed_, pinned_;
   std::unordered_map<SlotId, Hold> holds_;
 };

@@ -15,9 +15,8 @@ class Watches {
     bool resync = true;  // True if changes were lost, so that any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // Starts watching a namespace for changes, until the returned object is destroyed. Returns null
-  // if the namespace has too many watchers. Passing that null to take() is allowed, and reports
-  // that any key may have changed.
+  // Watches a namespace for changes until the returned object is destroyed. Returns null if there
+  // are too many watchers. take(nullptr) is valid, and always asks for a full resync.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);

@@ -6,11 +6,11 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
-// Reuse rates are learned per class of prompts. Until a class has seen this many prompts, its rate
-// is estimated mostly from similar classes.
+// A class of prompts needs this many samples before its own reuse rate is trusted. Until then, the
+// estimate comes mostly from similar classes.
 constexpr double kPriorTurns = 4;
-// The learned statistics decay with a half-life of this many prompts. If the cache holds more
-// prompts than that, their number is the half-life instead.
+// The reuse statistics decay with a half-life of at least this many prompts. A larger cache uses
+// the number of prompts that it holds.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
 // A prefix with at least this many different continuations, such as a system prompt, counts as
@@ -116,8 +116,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// A long prompt may be reported in several calls, each of which repeats the blocks of the earlier
-// calls. Those repeated blocks do not count as reused.
+// A long prompt may arrive in several calls, each with a longer prefix. The overlap between those
+// calls does not count as reuse.
 void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
                          bool needs_tail) {
   now_ = now;
@@ -150,11 +150,10 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }
 
-// Puts the prompt's blocks into a class for the reuse statistics, and starts measuring the time
-// until their next access.
+// Classifies the prompt's blocks, and starts measuring the time until their next access.
 void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
-  // Link each block to its parent first, starting from the end of the prompt. Otherwise a block in
-  // the middle would briefly look like a leaf, and be queued for eviction.
+  // Build the prefix tree's links first, from the last block backwards. Otherwise an inner block
+  // would briefly look like a leaf, and be queued for eviction.
   for (size_t depth = chain.size(); depth-- > 0;)
     set_parent(chain[depth].id, depth == 0 ? kNoBlock : chain[depth - 1].id);
   size_t num_shared = chain.size();
@@ -215,9 +214,8 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 
 // ---- victim selection ---------------------------------------------------------------------------
 
-// Appending a block briefly protects its whole prompt from eviction, so a few appends to long
-// prompts can protect the entire cache. In that case the oldest protections are ended early, until
-// some block can be evicted.
+// Recent puts protect their whole prompts from eviction, which may leave no victim at all. In that
+// case the oldest puts lose their protection early.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&

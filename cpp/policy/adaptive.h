@@ -2,15 +2,17 @@
 // to get per unit of time in the cache (reuse_model.h). Plan (plan.h) feeds it prompts and acts on
 // its choices.
 //
-// The blocks form prefix trees, and only leaves are evicted, so a prompt is evicted from its end.
-// The victim is the leaf with the lowest hit density. Even a new prompt can be chosen, once the
-// short protection after its put has ended (grace.h). To save time, only the oldest and the newest
-// leaf of each class are compared. An LLM with sliding windows or recurrent states gets no hit
-// without a prompt's last blocks, so once those are evicted, the rest of that prompt follows.
+// The blocks form prefix trees, and the victim is the leaf with the lowest hit density. To save
+// time, only the oldest and the newest leaf of each class are compared. New blocks are protected
+// only for a short grace period (grace.h).
 //
-// A *turn* is one prompt of a conversation. Blocks are grouped into classes by the turn that last
-// used them: how long after the previous turn it came, and how many blocks it added. Evicted blocks
-// are remembered (ghosts.h), so that later requests for them still count in the reuse statistics.
+// With sliding-window attention or recurrent state, a prompt is useless without its last blocks.
+// Once those are evicted, the rest of that prompt is evicted next.
+//
+// A *turn* is one prompt of a conversation. Turns are classified by the pause before them and by
+// their number of new blocks. A block takes the class of the last turn that used it.
+//
+// Evicted blocks are remembered (ghosts.h), so that later requests for them still count as reuse.
 // Threads: one at a time. The class reads no clock.
 #pragma once
 
@@ -33,18 +35,18 @@ class AdaptivePolicy {
   struct Link {
     BlockId id = kNoBlock;
     uint64_t name = 0;  // The name is a hash of the block's key.
-    // use() fills in these two fields: whether the block was retained before the call, and its
-    // previous access time, if known.
+    // These are outputs of use(). `was_kept` is true if the policy already retained the block, and
+    // `since` is its previous access time.
     bool was_kept = false;
     std::optional<Ticks> since{};
   };
 
-  // Records an access to a prompt's blocks. If the first `skip` blocks are exactly an earlier
-  // prompt, the call counts as a continuation of that prompt.
+  // Records an access to a prompt's blocks. If an earlier call ended after the first `skip` blocks,
+  // both calls count as one prompt.
   // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
-  // Appends a block to the prompt that ends in `parent`, and returns that prompt's access time. If
-  // the parent is already evicted, the new block is evicted at once.
+  // Adds a block as a child of `parent`, and returns the parent's access time. If the parent has
+  // been evicted, the child is useless and is evicted at once.
   // REQUIRES: the parent was used before, and the new block is not retained yet.
   Ticks extend(BlockId parent, const Link& link);
   void move(BlockId id, Share share);
@@ -78,8 +80,8 @@ class AdaptivePolicy {
     // Groups the evictable blocks by their ReuseModel class. A group may be empty.
     std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // Holds the access time and the parent of the block that was evicted last. If a partial prompt
-    // gives no hit, as with sliding-window attention, that parent is evicted next.
+    // Holds the access time and id of the next block in a prompt that is being evicted whole.
+    // Sliding-window models need this, because a truncated prompt gives them no hit.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {

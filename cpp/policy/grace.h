@@ -2,10 +2,13 @@
 // client can read what it has just stored.
 //
 // A grace period starts when a put commits. It ends after three seconds, or once later puts have
-// written 1/32 of the pool. The most recent put always stays protected. The earlier blocks of a
-// put's prompt are protected too, but only up to 1/16 of the pool, so that a long prompt cannot
-// flush a small pool. Puts are numbered. The caller attaches blocks to a put with hold(), and gets
-// a callback for each block when that put's period ends.
+// written 1/32 of the pool. The most recent put always stays protected.
+//
+// A put also protects its prompt's cached prefix from eviction. This is capped at 1/16 of the pool,
+// so that one long prompt cannot push out everything else.
+//
+// The caller attaches blocks to a put's sequence number with hold(), and gets a callback for each
+// block when the put's grace period ends.
 // Threads: one at a time. The class reads no clock; `batch` arguments are times in microseconds.
 #pragma once
 
@@ -28,20 +31,20 @@ class Grace {
   // Returns the number that the next committed put will have.
   uint64_t next() const { return first_ + puts_.size() - 1; }
   bool covers(uint64_t put) const { return put == latest_ || (put >= first_ && put <= next()); }
-  // Registers a block that this put protects from eviction, so that the caller is notified when the
-  // protection ends. REQUIRES: covers(put).
+  // Attaches a block to a put. The caller gets a callback for the block when the put's grace period
+  // ends. REQUIRES: covers(put).
   void hold(uint64_t put, EntryRef entry) {
     (put < first_ ? held_by_latest_ : puts_[put - first_].held).push_back(entry);
   }
 
-  // Records a committed put, and calls release(entry, put) for each block whose protection from
-  // eviction has now ended. Empty puts within one second are merged into one, and do not end the
-  // protection of the last nonempty put.
+  // Records a committed put, and calls release(entry, put) for each block that is no longer
+  // protected from eviction.
   void commit(uint64_t size, uint64_t batch, auto&& release) {
     if (size > 0) {
       for (const EntryRef entry : std::exchange(held_by_latest_, {})) release(entry, latest_);
       latest_ = next();
     }
+    // Puts that wrote no data are merged into at most one record per second.
     if (Put& put = puts_.back(); size > 0 || batch >= put.batch + kSecond) {
       puts_.push_back({batch, 0, {}});
       put.batch = batch;
@@ -66,15 +69,15 @@ class Grace {
  private:
   static constexpr uint64_t kPoolShare = 32, kPrefixShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
-    // Holds the put's commit time. Until the put commits, it holds the previous put's commit time.
+    // Holds the put's commit time. It is initialised to the previous put's commit time.
     uint64_t batch = 0;
     uint64_t total = 0;  // Sums the sizes of all puts up to and including this one.
     std::vector<EntryRef> held;
   };
   uint64_t share_, first_ = 1, latest_ = 0, total_ = 0;
   std::deque<Put> puts_ = std::deque<Put>(1);  // Element i is put number first_ + i.
-  // The most recent put stays protected from eviction even after its grace period. Its blocks are
-  // kept here until the next put commits.
+  // Holds the blocks of the most recent put, which stay protected from eviction until another put
+  // commits.
   std::vector<EntryRef> held_by_latest_;
 };
 

@@ -25,9 +25,8 @@ class LruShadow {
       ++size_;
     }
   }
-  // Removes one block with the last-access time `since`, and returns whether the simulated cache
-  // held such a block. Callers go through a prompt from its start, so a partly evicted prompt gets
-  // hits on its first blocks.
+  // Removes one block that was last accessed at `since`, and returns false if there is none. Call
+  // this in prompt order, so that the hits of a partly evicted prompt go to its first blocks.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;

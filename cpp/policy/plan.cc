@@ -3,12 +3,11 @@
 namespace kvstore {
 namespace {
 
-// These fractions of DRAM and SSD are marked evict-first in advance. Hints take time to reach the
-// nodes, and an SSD can reuse a region only when many of its blocks are evictable.
+// The plan picks victims in advance for these fractions of DRAM and SSD, because its hints take
+// time to reach the nodes. The SSD needs more, since it frees whole regions at a time.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// Each time the cache runs out of evict-first blocks and evicts a retained one, the plan marks one
-// more block evict-first in advance. These extra blocks are limited to kShortfallMax of the cache.
-// Their number decays while the cache's contents are replaced kShortfallFills times.
+// If the nodes run out of victims, the plan picks more in advance, up to an extra kShortfallMax of
+// the cache. This margin decays over kShortfallFills turnovers of the cache.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -69,8 +68,8 @@ void Plan::classify(std::span<const BlockId> ids, bool retain) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// Returns whether this lookup repeats an earlier one for the same request. A router, an engine and
-// each of its ranks may all look up one prompt, which must not count as reuse.
+// Returns whether this lookup duplicates an earlier one for the same request. The router and every
+// engine rank may look up the same prompt, and those duplicates must not count as reuse.
 bool Plan::is_repeat(const BlockKey& end, Nanos time) {
   const uint64_t name = name_of(end);
   auto& [last_name, last_time] = ends_[name % ends_.size()];
@@ -116,12 +115,12 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   classify(added, true);
 }
 
-// Compares how many hits this prompt gets under the eviction plan and under LRU. While the nodes
-// follow the plan, the plan's hits are taken from the real cache instead of being simulated.
+// Compares this prompt's hits under the eviction plan with its hits under LRU. The plan's hits are
+// measured while it is the active policy, and simulated otherwise.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // A tenant at its quota has its own simulated LRU cache, and all other tenants share one. The
-  // tenant may have switched between the two since a block's last access, so both are searched.
+  // A tenant moves from the shared LRU simulation to its own when it reaches its quota. Its blocks
+  // may be in either one, so both are searched.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -185,13 +184,13 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// Called when the cache loses a block. If the plan wanted to retain that block, more blocks are
-// marked evict-first in advance from now on. The exception is a prompt too long for the cache,
-// where marking more would not have helped.
+// Records that the cache evicted a block. Losing a block that the plan wanted to keep means that
+// victims ran out, so the plan will pick more of them in advance.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
+  // Ignore losses caused by a prompt too long for the cache, since more victims would not help.
   if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }

@@ -2,18 +2,17 @@
 // across all tiers and nodes. The leading master, a standalone node and the simulator all run this
 // class.
 //
-//   1. A prefix match reports a prompt. Its blocks get the hint *retain*, even before their put.
-//   2. When more blocks are retained than the store holds, AdaptivePolicy chooses a victim, which
-//      gets the hint *evict first*.
-//   3. The store receives both hints, but follows them only while the plan is *active*, that is,
-//      while it measures more hits than LRU (policy_selector.h). Otherwise the plan is a
-//      simulation.
+//   1. A client looks up a prompt. Its blocks are marked *retain*, even if not stored yet.
+//   2. When the retained blocks no longer fit, AdaptivePolicy marks a victim *evict first*.
+//   3. Nodes follow these hints only while the plan is *active*, that is, while it gets more hits
+//      than LRU (policy_selector.h).
 //
-// The plan measures the cache's capacity by counting how many of the blocks that it tracks are
-// really stored. It therefore needs no model of block sizes, ranks, replicas or untracked data. It
-// retains slightly fewer blocks than that, so that victims are ready in advance. A tenant at its
-// quota replaces its own blocks, and therefore gets its own partition of the plan, called a
-// *share*.
+// The plan estimates the cache's capacity by counting its stored blocks, so it need not know about
+// block sizes, ranks or replicas. It retains slightly fewer blocks than fit, so that victims are
+// ready in advance.
+//
+// A tenant at its quota may evict only its own blocks, so it gets a separate partition of the
+// eviction plan, called a *share*.
 //
 // The plan is soft state: an error in it costs only hits. After a call throws bad_alloc the plan is
 // inconsistent, and its owner must create a new one.
@@ -95,8 +94,8 @@ class Plan {
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
-    // This extra fraction of the stored blocks is marked evict-first in advance. It grows whenever
-    // the cache runs out of such blocks and has to evict one that the plan wanted to retain.
+    // Holds the extra fraction of blocks to mark evict-first in advance. It grows whenever the
+    // nodes run out of marked blocks.
     double shortfall = 0;
   };
   static BlockKey first_shard(const BlockKey& key) {
@@ -123,9 +122,8 @@ class Plan {
   std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
   std::deque<Record> records_;                 // The index is the BlockId.
   std::vector<BlockId> vacant_;
-  // Lists the blocks that were marked evict-first before a client had put them, oldest first. An
-  // entry is ignored if the block's last-access time has changed since, which means that the block
-  // was requested again or its id was reused.
+  // Lists the blocks that were chosen for eviction before they were stored, oldest first. Each
+  // entry includes the block's access time, so that outdated entries can be detected.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;

@@ -44,8 +44,7 @@ uint32_t Policy::place_before(const List& list, Stamp wanted) const {
   const auto at = [this](uint32_t id) { return order(nodes_[id].stamp); };
   if (list.newest == kNone || at(list.newest) <= wanted) return kNone;
   if (at(list.oldest) >= wanted) return list.oldest;
-  // A prompt's blocks are inserted with decreasing timestamps, so each one usually belongs right
-  // next to the previously inserted block.
+  // Start at the previous insert position, because a prompt's blocks sort next to each other.
   if (list.hint != kNone && at(list.hint) >= wanted) {
     uint32_t next = list.hint;
     while (at(nodes_[next].older) > wanted) next = nodes_[next].older;

@@ -1,8 +1,8 @@
 // A Policy orders block ids for eviction. It only proposes victims; node/evictor.h evicts them.
 //
-// A Stamp is a last-access time. Its high bits identify the request, and grow with time. Its low
-// bits encode the block's position in the prompt, such that earlier blocks count as more recent.
-// Evicting in stamp order therefore removes a prompt from its end.
+// A Stamp is a last-access time. Its high bits hold the request's time, and its low bits break ties
+// by position in the prompt. Later blocks get lower stamps, so that a prompt is evicted from its
+// end.
 //
 // Each policy keeps lists sorted by stamp, and decides which list holds a block and which list
 // supplies the next victim:
@@ -35,11 +35,10 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
-// The length_aware policy evicts the ends of long prompts sooner. It treats each block as older
-// than the preceding block of its prompt by this many clock ticks (one tick per request).
+// The length_aware policy evicts the ends of long prompts sooner. It adds a penalty to each block's
+// age: the block's index in the prompt times this many requests.
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// In a cluster the access clock counts microseconds instead of requests, so this value is used
-// instead of kBatchesPerBlock.
+// This is the length_aware policy's age penalty per block in a cluster, in microseconds.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
 // The access clock starts at this value, so that the length_aware policy can subtract from any
 // access time without underflow.
@@ -68,8 +67,8 @@ class PolicyRule {
   std::atomic<int64_t> held_[kNumClasses + 1][2] = {};
   std::atomic<int64_t> all_held_{0};
   std::atomic<int64_t> gone_{0};
-  // The 2q policy numbers its evictions, and remembers only as many as the cache has blocks.
-  // Evictions up to this number have been forgotten.
+  // The 2q policy keeps a bounded history of evictions. Those with a sequence number up to this
+  // value have left the history.
   std::atomic<int64_t> forgotten_{0};
 };
 
@@ -79,12 +78,11 @@ class Policy {
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
-  // Adds a block with its last-access time. `name` is the key's hash, by which the 2q policy
-  // recognises a recently evicted block and treats it as reused. The `returns` flag forces that
-  // treatment, for example for a block promoted from the SSD.
+  // Adds a block. `name` is the key's hash, which lets the 2q policy recognise a recently evicted
+  // block. Set the `returns` flag if the block is known to be reused, as after a read from the SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);
-  // Updates a block's last-access time. Pass `used` = false if this is not a hit, and the block
-  // only has to outlive the later blocks of its prompt.
+  // Updates a block's last-access time. The `used` flag says whether the access counts as a cache
+  // hit.
   void touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
   void erase(uint32_t id, SizeClass size_class);
   // Reinserts a block that erase() took off its list.
@@ -115,8 +113,8 @@ class Policy {
   struct List {
     uint32_t newest = kNone;
     uint32_t oldest = kNone;
-    // The search for an insert position starts at the last inserted block, since a prompt's next
-    // block belongs right behind it.
+    // Holds the most recently inserted block. The next insert starts searching there, because a
+    // prompt's blocks sort next to each other.
     uint32_t hint = kNone;
   };
   List& list_of(uint32_t id, SizeClass size_class) {
@@ -126,10 +124,9 @@ class Policy {
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // Blocks appended to a long prompt get that prompt's old access time
-  // (node/registered_prefixes.h), so they belong in the middle of a sorted list, which is slow to
-  // search. An Anchor remembers where the prompt's previous block was inserted. Blocks near the
-  // start of a prompt use no Anchor.
+  // An Anchor remembers where a long prompt's previous block was inserted into the LRU list.
+  // Appended blocks inherit the prompt's old access time (node/registered_prefixes.h), so finding
+  // their position would otherwise take a slow search.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;
@@ -149,8 +146,8 @@ class Policy {
   // inserted. A collision overwrites the older entry.
   std::vector<Anchor> anchors_;
   size_t size_ = 0;
-  // The 2q policy remembers here the blocks that were evicted without ever being reused, up to as
-  // many as the cache holds. Each key hash maps to the sequence number of the eviction.
+  // This is the 2q policy's ghost list of blocks that were evicted without being reused. It maps
+  // each key hash to the eviction's sequence number.
   std::unordered_map<uint64_t, int64_t> gone_;
   std::deque<std::pair<int64_t, uint64_t>> gone_in_order_;
 };

@@ -41,8 +41,8 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
   }
-  // The eviction plan may have marked some of these blocks evict-first before they were stored.
-  // Apply those hints now, in reverse order, so that the prompt's last block is evicted first.
+  // Apply the eviction hints that were issued before these blocks were stored. Go backwards, so
+  // that the prompt's last block is evicted first.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
     set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);

@@ -53,7 +53,8 @@ class PolicyCache final : public Plan::Store {
   std::unordered_map<uint64_t, uint32_t> ids_;
   std::vector<uint64_t> names_;  // Maps a block's id to its hash.
   std::vector<uint32_t> vacant_;
-  // Each block's value in hints_ is 0 for no hint, kRetain, or its position in evict_first_.
+  // In hints_, 0 means no hint and kRetain means retain. Larger values are positions in
+  // evict_first_.
   static constexpr uint64_t kRetain = 1;
   std::vector<uint64_t> hints_;
   std::map<uint64_t, uint32_t> evict_first_;

@@ -1,13 +1,13 @@
 // PolicySelector decides whether the adaptive plan or LRU is the active policy, by comparing their
 // hits on each prompt.
 //
-// The inactive policy takes over once its cumulative lead in hits is large enough (a CUSUM test).
-// The lead must exceed a fraction of the cache's capacity, to filter out noise in a large cache. It
-// must also amount to several whole prompts, so that one prompt cannot decide in a small cache.
+// The inactive policy takes over once it has accumulated enough extra hits (a CUSUM test). To
+// filter out noise, the extra hits must exceed both a fraction of the cache's capacity and several
+// whole prompts.
 //
-// When the workload changes, the eviction plan may evict the wrong blocks long before the misses
-// show. A tie with LRU is therefore not enough for the plan to stay active. It must stay ahead by a
-// margin, which grows with the number of new blocks and with the plan's recent lead.
+// The eviction plan must beat LRU by a margin to stay active, because bad evictions show up as
+// misses only much later. The margin grows with the number of new blocks and with the plan's recent
+// advantage.
 // Threads: one at a time.
 #pragma once
 
@@ -44,11 +44,12 @@ class PolicySelector {
  private:
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // The recent hit counts cover about kRecentPrompts prompts, or enough traffic to fill the cache
-  // kRecentFills times, whichever is more.
+  // Hit counts are averaged over a window of kRecentPrompts prompts or kRecentFills turnovers of
+  // the cache, whichever is longer.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
   Blocks recent_;  // These totals decay exponentially.
-  // These sums measure the inactive policy's lead in hits, in blocks and in whole prompts.
+  // Both sums count how many more hits the inactive policy got than the active one. The first is in
+  // blocks, and the second in prompts.
   double blocks_ = 0, prompts_ = 0;
   bool is_active_ = false;
 };

@@ -8,14 +8,14 @@
 namespace kvstore {
 namespace {
 
-// Two cohorts of blocks are merged if their access times differ by less than 1/16 of their age.
+// Blocks are counted in groups of similar age. Two groups are merged once their ages differ by less
+// than 1/16.
 constexpr Ticks kCohortShare = 16;
-// If fewer than one in this many accesses is a reuse, the model assumes that there is no reuse at
-// all. So few reuses could be false positives from the table of evicted blocks (ghosts.h).
+// A reuse rate below 1 in 1000 is treated as zero, because it could come from hash collisions in
+// the table of evicted blocks (ghosts.h).
 constexpr double kNoiseShare = 1000;
-// Hits on old blocks are discounted by 20% for each doubling of the block's age. If reuse rates
-// barely depend on age, this discount makes the policy evict the oldest block, like LRU, instead of
-// following noise.
+// Expected hits on old blocks are discounted by 20% for each doubling of age. This breaks near-ties
+// in LRU order, so that noise does not pick the victim.
 constexpr double kDiscountPerBin = 0.946;
 // Each reuse rate is smoothed over this many age bins on either side.
 constexpr unsigned kSmoothBins = 3;
@@ -31,9 +31,8 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
-// The new block is counted as last accessed at `since`, although it did not exist until `now`.
-// Calling end_wait() with a count of -1 adds the block, and also cancels the idle time that would
-// wrongly be counted between those two moments.
+// Adds a block with the backdated access time `since`. This is the exact inverse of removing such a
+// block, so it calls end_wait() with a count of -1.
 void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
@@ -52,8 +51,7 @@ void ReuseModel::end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool
   if (reused) one.counts.reused[bin_of(now - since)] += static_cast<double>(blocks);
 }
 
-// Adds these blocks' idle time to the histogram by age. Only the time since the last train() call
-// is added.
+// Updates the age histogram with the time that these blocks have been idle since the last train().
 void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t blocks) const {
   const Ticks from = std::max(since, trained_at_) - since, to = now - since;
   const unsigned first = bin_of(from), last = bin_of(to);
@@ -109,13 +107,12 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// Computes the hit density (expected hits per unit of time in the cache) for each block age,
-// assuming that the block is evicted at the best moment. The loop goes from old to young, and
-// extends a block's stay into older age ranges as long as that does not lower its density.
+// Computes the hit density (expected hits per unit of time in the cache) for each block age. It
+// assumes that a block is kept for whatever duration maximises that density.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // For a block that reaches this age range, these are its expected hits, the same hits
-    // discounted by age, and its expected time in the cache.
+    // These are a block's expected values within the age range. `worth` is `hits` discounted by
+    // age, and `ticks` is the time spent in the cache.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

@@ -1,10 +1,9 @@
 // ReuseModel learns how soon the blocks of each class are reused. From that it derives their hit
 // density: the hits that a block of a given age is expected to get per tick in the cache.
 //
-// A *wait* is the time between two accesses of a block, whether or not the block stays cached. For
-// each block class and age, the model divides the number of reuses by the total time waited. This
-// reuse rate (a hazard rate) stays unbiased even if some blocks are forgotten before their next
-// access, or old counts decay.
+// A *wait* is the time between two accesses of a block, cached or not. For each class and age, the
+// reuse rate is the number of reuses divided by the total time waited. This is a hazard rate, so
+// unfinished waits do not bias it.
 // Threads: one at a time.
 #pragma once
 
@@ -24,8 +23,7 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // Block classes are grouped in sets of this many. A class with few samples relies on the combined
-  // statistics of its group.
+  // Each group has this many block classes. A class with few samples uses its group's statistics.
   static constexpr unsigned kGroupClasses = 6;
 
   // Starts timing the wait for these blocks' next access. REQUIRES: `since` never decreases.
@@ -33,9 +31,9 @@ class ReuseModel {
   // Adds a new block, and treats it as if it had last been accessed at the earlier time `since`.
   void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Recomputes the hit densities, then multiplies all counts by the decay factor `keep`. A block
-  // class with fewer than `prior_blocks` samples relies mostly on the statistics of other classes.
-  // Hits on blocks older than the `late` threshold count for less.
+  // Recomputes the hit densities. `prior_blocks` is the number of samples at which a class's own
+  // statistics are trusted. `keep` is the decay factor for all counts. `late` is the age beyond
+  // which hits are discounted.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -72,8 +70,7 @@ class ReuseModel {
   struct OneClass {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    // This is a difference array: the sum of elements 0 to i is the number of blocks that stayed
-    // unused throughout age bin i.
+    // Counts the blocks that stayed idle through each age bin, stored as a difference array.
     Bins crossing{};
     Densities density{};
     bool trained = false;

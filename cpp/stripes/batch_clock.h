@@ -1,9 +1,9 @@
 // BatchClock is a node's logical clock. It gives each request (a *batch* of blocks) an increasing
 // number, which serves as the last-access time of those blocks (Stamp in policy/policy.h).
 //
-// The clock normally ticks once per request. It counts microseconds instead in a cluster, where
-// block ages are compared between nodes, and under the adaptive policy, which needs real ages.
-// Threads: any. The class reads no clock; callers pass `now`.
+// The clock normally ticks once per request. Clusters and the adaptive policy need real block ages,
+// so there it counts microseconds.
+// Threads: any. Callers supply the current time as `now`.
 #pragma once
 
 #include <algorithm>
@@ -34,16 +34,16 @@ class BatchClock {
     const auto back = static_cast<uint64_t>(std::max<Nanos>(0, age) / kMicrosecond);
     return kBase + static_cast<uint64_t>(now / kMicrosecond) - std::min(back, kBase / 2);
   }
-  // Returns the time since a block's last access. A block restored from the SSD without a
-  // last-access time (0) counts as accessed when the node started.
+  // Returns the time since a block's last access. If the access time is unknown (0), as for some
+  // blocks restored from the SSD, returns the node's uptime.
   Nanos age_of(Stamp stamp, Nanos now) const {
     const uint64_t used = stamp == 0 ? at(start_.value_or(0)) : stamp >> kDepthBits;
     return static_cast<Nanos>(at(now) - std::min(at(now), used)) * kMicrosecond;
   }
 
  private:
-  // This offset is added to all times so that they stay positive. A replica from another host may
-  // have been last accessed before this host's monotonic clock started.
+  // This offset keeps all times positive, even for a replica that was last accessed before this
+  // host booted.
   static constexpr uint64_t kBase = uint64_t{1} << 44;
   const std::optional<Nanos> start_;
   const bool follows_time_;

@@ -17,8 +17,8 @@ namespace kvstore {
 class Tenant;
 class Tier;
 using NamespaceId = uint32_t;
-// A block is checksummed in equal parts, and a PartSizeId identifies their size. The size can vary
-// within a namespace, because it depends on how many ranks the model runs on.
+// A PartSizeId identifies how many bytes of a block each checksum covers. That size depends on the
+// number of ranks, so it can vary within a namespace.
 using PartSizeId = uint16_t;
 inline constexpr unsigned kPartSizeBits = 10;
 inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);

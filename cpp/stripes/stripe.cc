@@ -62,8 +62,7 @@ void Stripe::insert(uint64_t hashed, uint32_t id) {
   ++num_indexed_;
 }
 
-// Erasing shifts the following index words back instead of leaving a tombstone, so lookups do not
-// slow down over time.
+// Uses backward-shift deletion instead of tombstones, so that lookups do not slow down over time.
 void Stripe::erase(uint32_t id) {
   const int64_t at = probe(hash(id), [&](uint32_t other) { return other == id; });
   require(at >= 0, "an entry leaves the table once");
@@ -103,7 +102,8 @@ std::string Stripe::audit() const {
 Stripes::Stripes(const Segment& segment, uint64_t seed)
     : seed_(seed), stripes_(std::make_unique<std::optional<Stripe>[]>(kStripes)) {
   for (uint32_t i = 0; i < kStripes; ++i) stripes_[i].emplace(i, seed, segment, slabs_);
-  slabs_.allocate(64);  // Allocating the first slab now makes a lack of memory fail at startup.
+  // Allocate the first slab now, so that a memory shortage is detected at startup.
+  slabs_.allocate(64);
 }
 
 void Stripes::prefetch_index(uint64_t hashed) const {

@@ -1,9 +1,9 @@
 // The hash table of the blocks in DRAM is split by key into kStripes *stripes*, each with its own
 // mutex, entries and index.
 //
-// A stripe's mutex also guards the data that other classes keep about the stripe's keys, such as
-// the SSD index. A block that moves between DRAM and SSD is therefore always visible in one of
-// them. The types enforce the locking: per-stripe data is accessible only through a LockedStripe.
+// A stripe's mutex also guards its part of the SSD index and all other per-stripe data. Lookups
+// therefore never miss a block that is moving between DRAM and SSD. Per-stripe data is accessible
+// only through a LockedStripe.
 // Threads: any. A thread locks one stripe at a time, and may take the mutexes of the pool, the
 //   namespaces, the quotas and the tier while it holds that lock.
 #pragma once
@@ -30,8 +30,8 @@ inline void require(bool holds, const char* rule) {
   abort();
 }
 
-// Identifies a block by key and namespace. A BlockName only references the key, so it must not
-// outlive the call that created it with Stripes::name().
+// Identifies a block by key and namespace. A BlockName holds references, so it must not outlive the
+// key.
 struct BlockName {
   const BlockKey& key;
   const Namespace& space;
@@ -67,8 +67,8 @@ struct Entry {
 
   NamespaceId name_space() const { return layout >> kPartSizeBits; }
   PartSizeId part_size() const { return layout & ((1U << kPartSizeBits) - 1); }
-  // The key is written and compared in atomic words, because the lock-free Stripes::peek() may read
-  // an entry while it is being reused for another block. peek() then discards its result.
+  // The key is written with atomic stores, because Stripes::peek() reads it without a lock. peek()
+  // detects a torn read and discards it.
   void set_name(const BlockKey& named, uint32_t with_layout, uint32_t with_version) {
     for (size_t at = 0; at < kKeyBytes; at += 8)
       word_at(at).store(load(named, at), std::memory_order_relaxed);
@@ -132,8 +132,8 @@ class Slabs {
   size_t used_ = 0;  // Counts the allocated bytes of the last slab.
 };
 
-// A GrowingArray can be read without a lock by callers that tolerate stale contents. To make that
-// safe, the old buffer is not freed when the array grows, which at most doubles the memory used.
+// A GrowingArray allows lock-free reads, which may return stale data. Old buffers are not freed,
+// since a reader may still use them. This at most doubles the memory used.
 template <class T>
 class GrowingArray {
  public:
@@ -146,8 +146,8 @@ class GrowingArray {
     const Array* const array = current_.load(std::memory_order_acquire);
     if (array != nullptr) use(array->words, array->size);
   }
-  // Switches to a new array of `size` elements, and returns the old one. `keep` copies the old
-  // contents. REQUIRES: the stripe is locked, as for set().
+  // Switches to a new array of `size` elements, and returns the old one. If `keep` is true, the
+  // contents are copied. REQUIRES: callers of grow() and set() hold the stripe's lock.
   std::span<const std::atomic<T>> grow(Slabs& slabs, uint32_t size, T fill, bool keep) {
     const Array* const last = current_.load(std::memory_order_relaxed);
     std::span<const std::atomic<T>> old;
@@ -206,7 +206,7 @@ class alignas(64) Stripe {
       return entry(id).key == name.key && entry(id).name_space() == name.space.id;
     });
   }
-  // Returns the block's entry id, or kNotHere. Entries left over from before a clear are ignored.
+  // Returns the block's entry id, or kNotHere. Entries of old namespace versions are ignored.
   uint32_t find(const BlockName& name) const {
     const uint32_t id = find_any_version(name);
     return id != kNotHere && entry(id).version == name.space.version.load() ? id : kNotHere;
@@ -308,8 +308,8 @@ class PerStripe {
 class Stripes {
  public:
   Stripes(const Segment& segment, uint64_t seed);
-  // The hash is seeded because clients can choose their keys. It covers the whole key because the
-  // keys of a block's tensor-parallel shards differ only in the last four bytes.
+  // The hash is seeded, so that clients cannot craft colliding keys. It covers the whole key,
+  // because the keys of tensor-parallel shards differ only in the last four bytes.
   uint64_t hash(const BlockKey& key) const { return hash_key(key, seed_); }
   BlockName name(const BlockKey& key, const Namespace& space) const {
     return {key, space, hash(key)};

@@ -1,14 +1,12 @@
 // Tier is the interface of the storage below DRAM, normally SSDs. A tier stores blocks and their
 // metadata records at locations that it chooses; TierIndex maps keys to those locations.
 //
-//   demote:   admits → reserve → the evictor copies → commit | abort
-//   promote:  find → read
+// To demote a block, call admits() and reserve(), copy the data, and call commit() or abort(). To
+// promote a block, call find() and then read().
 //
-// Threads: any. Callers usually hold a lock of the block table, so per-block methods other than
-// read() must not wait for a disk. A tier calls TierIndex only from its own thread, and only while
-// it holds none of its own locks.
-//   may wait for a device. A tier calls TierIndex only from its own thread, with none of its own
-//   locks held.
+// Threads: any. Of the per-block methods, only read() may wait for a disk, because the others
+// usually run under a block table lock. A tier may call TierIndex only from its own thread, with no
+// locks held.
 #pragma once
 
 #include <functional>
@@ -24,14 +22,14 @@ class TierIndex;
 
 // A TierRef locates a block in a tier. The same value is never reused for another block.
 struct TierRef {
-  uint64_t generation = 0;  // Generations never decrease from one written block to the next.
+  uint64_t generation = 0;  // A block written later has an equal or higher generation.
   uint64_t place = 0;
   bool operator==(const TierRef&) const = default;
 };
 
 struct TierBlock {
   TierRef ref;
-  uint32_t offset = 0;  // Only the tier's read() interprets the offset.
+  uint32_t offset = 0;  // The offset is opaque to callers, and is used only by Tier::read().
   BlockRecord record;
   bool readable = true;  // False while the block's disk is offline.
   EvictionClass eviction_class = EvictionClass::kUnclassified;
@@ -39,7 +37,7 @@ struct TierBlock {
 
 struct TierStatus {
   bool online = false;
-  // This counter increases whenever the tier may have cleared its write backlog.
+  // This counter increases whenever the tier may have caught up on its pending writes.
   uint64_t catch_ups = 0;
   Stamp next_victim = 0;  // Holds the last-access time of the block that the tier evicts next.
   bool admits_all = true;
@@ -56,10 +54,9 @@ class Tier {
  public:
   virtual ~Tier() = default;
   using Callback = std::function<void()>;
-  // Starts the tier's background thread, which evicts blocks through TierIndex::lose(). The tier
-  // calls `wake_evictor` when its write backlog may have cleared, and `room_freed` after freeing
-  // space. A subclass's destructor must stop the thread first, because TierIndex calls the tier's
-  // virtual methods.
+  // Starts the tier's eviction thread. The tier calls `wake_evictor` when it may have caught up on
+  // writes, and `room_freed` after freeing space. A subclass must stop the thread in its
+  // destructor, because the thread calls virtual methods.
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
   // Returns whether the tier accepts the block. `reused` means it was accessed after its put.
@@ -77,8 +74,8 @@ class Tier {
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
-  // Returns whether the block at `ref` has this key and has not been invalidated by a namespace
-  // clear. The result also says whether the block's disk is online.
+  // Returns whether the block at `ref` has this key and the namespace's current version, and
+  // whether its disk is online.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
   // Works like find(), but may omit the record's checksums.
@@ -91,15 +88,14 @@ class Tier {
   // tier may ignore both.
   virtual void follow(const PlanTerms&) {}
   virtual void classify(TierRef, EvictionClass) {}
-  // Shields a block from eviction for a short time, because a put has just referred to it.
+  // Briefly protects a block from eviction, as if it had just been put.
   virtual void protect(TierRef) {}
   virtual void read(std::span<const TierBlock> blocks, const TierReader& reader) = 0;
   // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
   // the block has been accessed since it was chosen.
   virtual bool evicts(TierRef) const { return true; }
   // Erases a block and returns its length, or 0 if the block was not stored. Set the `persisted`
-  // flag if the erasure needs no journal entry of its own, as after an eviction or a namespace
-  // clear.
+  // flag to skip the journal entry, which evicted or invalidated blocks do not need.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.
@@ -115,20 +111,19 @@ class Tier {
   // ---- for a tier that outlives a restart
   // Returns a nonzero id for each of the tier's disks.
   virtual std::vector<uint64_t> ids() const { return {}; }
-  // Records on each disk that a new node process has started using it. From this history the
-  // masters can recognise a disk with outdated contents (values/disk_history.h).
+  // Records this node startup on each disk. The masters use the startup history to detect a disk
+  // with outdated contents (values/disk_history.h).
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  // Stores the id of the cluster's membership on disk. histories() returns it after a restart.
+  // Saves the cluster's membership id on disk, so that histories() can return it after a restart.
   virtual void remember_membership(uint64_t) {}
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // Brings the tier online, after which it reports its blocks and restores their pins in the
-  // background. In a cluster a tier starts offline, because clients may have removed some of its
-  // blocks while the node was down.
+  // Brings the tier online, and restores its pins in the background. In a cluster, a tier starts
+  // offline so that it does not serve blocks that clients removed while the node was down.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };

@@ -31,8 +31,8 @@ _FIRST_PASSED: Final = 3  # systemd numbers the file descriptors that it passes 
 def is_host_short_of_memory() -> bool:
     """Returns whether the host is nearly out of memory.
 
-    If so, kubelet may be stopping this process to free memory. Keeping the DRAM pool for a warm
-    restart would free none, and kubelet would evict an inference engine next.
+    In that case the DRAM pool should be freed rather than kept for a warm restart. Otherwise
+    kubelet may evict an inference engine to reclaim memory.
     """
     said = dict(re.findall(r"(\w+): +(\d+) kB", Path("/proc/meminfo").read_text()))
     return int(said["MemAvailable"]) < min(512 << 10, int(said["MemTotal"]) // 50)
@@ -127,7 +127,7 @@ class _Systemd:
 
     def claim(self) -> list[int]:
         found = {name: _FIRST_PASSED + i for i, name in enumerate(self._passed) if name in _NAMES}
-        # systemd must close its descriptors, or the pool would stay allocated if this node crashed.
+        # Remove the pool from systemd's fd store, so that its memory is freed if this node crashes.
         for name in found:
             notify(self._address, f"FDSTOREREMOVE=1\nFDNAME={name}")
         self._wait_until_read()
@@ -142,7 +142,8 @@ class _Systemd:
     def hold(self, pool: Sequence[int], seconds: float) -> None:  # noqa: ARG002 - the unit's stop frees it
         for name, descriptor in zip(_NAMES, pool, strict=True):
             notify(self._address, f"FDSTORE=1\nFDNAME={name}\nFDPOLL=0", descriptor)
-        self._wait_until_read()  # systemd may drop a message whose sender has already exited.
+        # Wait before exiting, because systemd may drop messages from a process that has exited.
+        self._wait_until_read()
 
     def _wait_until_read(self) -> None:
         ours, theirs = os.pipe()

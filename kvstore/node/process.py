@@ -115,11 +115,11 @@ def run_node(
             print(*(addresses or [path]), sep="\n", file=out, flush=True)
             _join_masters(server, token, options)
             if_start_fails.pop_all()
-            # With --stop-on-eof the node is a child process, so only its parent may notify systemd.
+            # With --stop-on-eof the node is a subprocess, so only its parent notifies systemd.
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # If a disk turns out to be a stale clone, no blocks are kept or moved to other nodes.
+        # An outdated disk may hold removed blocks, so it rules out a warm restart or a drain.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
@@ -218,10 +218,9 @@ def _raise_if_failed(node: _core.Node, outdated: list[str]) -> None:
 
 
 def _set_oom_score(adjustment: int, log: Log) -> None:
-    """Sets oom_score_adj, so that the OOM killer picks this store node before an inference engine.
+    """Sets oom_score_adj, so that the OOM killer picks this node before an inference engine.
 
-    By default an engine looks larger, because the shared DRAM pool counts towards every process
-    that maps it.
+    Otherwise it would pick the engine, whose memory usage includes the node's shared DRAM pool.
     """
     try:
         Path("/proc/self/oom_score_adj").write_text(str(adjustment))
@@ -437,8 +436,9 @@ def _hand_over(node: _core.Node, holder: Holder, options: NodeOptions, log: Log)
 
 @contextmanager
 def _open_to_group(options: NodeOptions) -> Iterator[None]:
-    """Sets the umask so that the owner's group can connect to the new unix socket, which takes
-    write permission. The umask is relaxed only if a token protects the socket.
+    """Relaxes the umask so that group members can connect to the new unix socket.
+
+    Does nothing unless a token protects the socket.
     """
     before = os.umask(0o077)
     os.umask(before if options.token_file is None else before & ~stat.S_IRWXG)
