@@ -17,15 +17,14 @@ constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 constexpr Nanos kCalm = 600'000 * kMillisecond;
 // The weight of past matches decays exponentially with this time constant.
 constexpr double kFadeNanos = 6 * 3600e9;
-// A prefix match is ignored as an outlier if it has more than 4 * expected + kUnlikely sampled
-// keys.
+// A prefix match is an outlier if its number of sampled keys exceeds four times the expected number
+// plus this margin.
 constexpr size_t kUnlikely = 24;
 // The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// Returns the id under which the simulated caches store a key. The id's high bits are the hash that
-// decides whether a key is sampled. When the sampling rate drops, the id alone therefore shows
-// which entries to remove.
+// Returns a key's id in the simulated caches. The id includes the key's sampling hash, so
+// is_sampled() works on the id without the original key.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -46,7 +45,8 @@ void Curve::add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nano
     if (match.keys.empty()) match.keys.reserve(2 * (keys.size() >> shift) + 1);
     match.keys.push_back(key);
   }
-  // Far too many sampled keys mean that the keys are not random, and would skew the curve.
+  // Ignore a request with far more sampled keys than the sampling rate predicts. Its keys are not
+  // random hashes, and would skew the curve.
   if (match.keys.size() > kUnlikely + 4 * (keys.size() >> shift)) return;
   if (match.keys.empty()) {
     blocks_.fetch_add(match.blocks, std::memory_order_relaxed);
@@ -146,7 +146,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   std::unique_lock lock(mutex_);
   const auto bytes_before = static_cast<double>(published_.dram_bytes + published_.ssd_bytes);
   lock.unlock();
-  // If nodes have joined or left, the counts so far describe another capacity, so reset them.
+  // Reset the statistics if the store's capacity has changed, for example because a node joined.
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   if (std::abs(bytes - bytes_before) > bytes / 8) {
     for (const auto& shadow : shadows_) shadow->misses = 0;
@@ -175,8 +175,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // The cap of 4 * kHeldMax is reached only while the store is far from full. The simulated
-    // caches evict nothing at that stage, so the cap does not change the result.
+    // Cap the size of each simulated cache. This does not change the result, because the cap
+    // applies only while the store is too empty to evict.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
   // Under overload, replay the queued matches now instead of waiting for other masters' samples.
@@ -197,9 +197,9 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Corrects the recent estimates of the store's block count for a sampled key that another master
-// reported late. The key is added to every estimate that was taken while its block was stored. This
-// matters if blocks are evicted within seconds, because much of the sample then arrives late.
+// Adds a block to the past estimates of the store's size, because another master's sample of that
+// block arrived late. Without this correction, a store that evicts blocks within seconds would look
+// too small.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -267,8 +267,8 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   shift_.store(shift);
 }
 
-// Replays a match through the shadow caches. It counts misses instead of hits, because hits depend
-// heavily on whether the few blocks of a popular system prompt happen to be sampled.
+// Replays a prefix match through the simulated caches, and counts their misses. Hit counts would be
+// noisier, because they depend on whether a popular system prompt happens to be sampled.
 void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
@@ -286,13 +286,13 @@ void Curve::replay(const wire::SampledMatch& match) {
   }
 }
 
-// Shifts the simulated curve along the capacity axis to fit the measured hit ratio. A real store
-// acts like a slightly smaller cache, because evicting a block in the middle of a prompt makes the
-// later blocks useless. The shift is capped at a fifth of the capacity, since a larger error has
-// other causes.
+// Shifts the simulated curve to fit the measured hit ratio. The simulation tends to be optimistic:
+// in the real store, evicting a block from the middle of a prompt also makes the later blocks
+// useless.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // The curve is shifted by at most this fraction of the distance between two adjacent points.
+  // This limits the curve's calibration to about a fifth of the capacity, so that it cannot hide a
+  // large error. The unit is the distance between two points of the curve.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -304,7 +304,8 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // Damp the shift where the curve is flat, since a small error there would imply a large shift.
+  // Correct a flat curve less, because there a small error in the hit ratio would cause a large
+  // shift in capacity.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;

@@ -1,10 +1,11 @@
 // Curve estimates, from live prefix matches, the hit ratio that the store would have at other
 // capacities.
 //
-// A sample of the keys is replayed through small *shadow caches*, which hold no data and run the
-// store's eviction policy at a quarter to eight times its capacity. The current capacity is
-// measured as the number of sampled keys that the store really holds. That accounts for ranks,
-// replicas, other KV groups and rounding without modelling them.
+// A sample of the keys is replayed through small simulated caches (shadow caches). They run the
+// store's eviction policy at 0.25 to 8 times the store's capacity.
+//
+// The store's capacity is measured by counting the sampled keys in the store. The simulation
+// therefore needs no model of the space taken by ranks, replicas, KV groups or rounding.
 //
 // All masters sample the same keys and exchange their samples. A match is therefore replayed after
 // a short delay, when the other masters' samples have arrived and all can be sorted by time.
@@ -28,11 +29,13 @@ namespace kvstore {
 
 class Curve {
  public:
-  // Set `shared` if the owner calls take_samples() to send the samples to other masters.
+  // Pass true for `shared` if the samples will be exchanged with other masters through
+  // take_samples().
   Curve(const Holdings& holdings, EvictionRecords& eviction_records, bool shared)
       : holdings_(holdings), eviction_records_(eviction_records), shared_(shared) {}
   ~Curve() { stop(); }
-  void stop();  // Joins the background thread, which then no longer reads the Holdings.
+  // Stops and joins the background thread. After that, the Holdings object may be destroyed.
+  void stop();
 
   void add(std::span<const BlockKey> keys, size_t hits, uint64_t seed, Nanos now);
   wire::Samples take_samples(Nanos now);
@@ -73,17 +76,19 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
-  // One in 2^shift_ keys is sampled. wish_ is the exponent that this process would choose on its
-  // own. All masters must sample the same keys, so shift_ is the largest wish_ of any master.
+  // The sampling rate is 1 / 2^shift_. Each master proposes an exponent (wish_), and all use the
+  // largest proposal, so that they sample the same keys.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // These count the blocks requested and missed since the last prefix match that had a sampled key.
+  // These counters accumulate the requested and missed blocks of unsampled requests. The totals are
+  // added to the next sampled request.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
   size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These queue lengths count keys, not matches.
-  // wished_until_[s] is the time at which another master's request for sampling shift s expires.
+  // Other masters propose sampling rates. Entry s is the time at which the proposal of rate 1 / 2^s
+  // expires.
   std::array<Nanos, kShiftMax + 1> wished_until_{};
   wire::LiveCurve published_;
   bool stopped_ = false;

@@ -8,16 +8,16 @@ namespace {
 constexpr uint64_t kEvictionRecordsMin = 1 << 16;
 constexpr unsigned kTagAt = 36, kCauseAt = 32;
 
-// Returns the tag that identifies a block within its bucket: bits 35 to 62 of the block's hash,
-// `name`. The lowest bits are already used to select the bucket.
+// Returns the 28 bits of a block's hash (`name`) that identify the block within its bucket. They
+// are high bits, because the low bits select the bucket.
 uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagAt); }
 auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buckets.size() - 1)]; }
 
 }  // namespace
 
-// Grows the hash table. Records store too few hash bits to be rehashed, so each old bucket is
-// copied to every new bucket that its records could map to. The surplus copies are never looked up,
-// and are eventually overwritten.
+// Grows the hash table by repeating its buckets. Rehashing is impossible, because records do not
+// store their full hash. The resulting duplicate records are harmless, and are eventually
+// overwritten.
 void EvictionRecords::grow(Buckets& buckets, bool sampled) const {
   const uint64_t wanted = std::max(kEvictionRecordsMin, held_.load(std::memory_order_relaxed) / 2) /
                           (sampled ? 4 : 1) / kParts / kWays;
@@ -40,7 +40,7 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
     try {
       grow(part.tables[table], table == 1);
     } catch (const std::bad_alloc&) {
-      // This record is lost for lack of memory, so mark the table as incomplete up to now.
+      // There is no memory for this record, so note that the eviction history before now has gaps.
       horizons_[table].store(tick, std::memory_order_relaxed);
       continue;
     }

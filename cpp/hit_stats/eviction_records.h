@@ -1,6 +1,6 @@
 // EvictionRecords remembers why and when blocks left the store, so that misses can be explained. It
-// keeps about half as many records as the store has blocks, at eight bytes each. The records of a
-// sample of the keys are kept eight times as long.
+// keeps about one 8-byte record for every two stored blocks. For a sample of the keys, it keeps a
+// history that is eight times longer.
 //
 // A record is identified by its bucket and a 28-bit tag, so about one lookup in 30 million is a
 // false positive.
@@ -28,8 +28,8 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Returns the time from which the eviction records are complete. If `sampled` is true, only the
-  // sampled keys are considered, whose records are kept longer.
+  // Returns the time since which no eviction record has been lost. Pass true for `sampled` to ask
+  // about the sampled keys, which have a longer history.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }

@@ -51,7 +51,7 @@ std::shared_ptr<HitStats::Space> HitStats::open(const std::string& digest,
                                                 const std::string& record) {
   const std::lock_guard lock(mutex_);
   if (spaces_.size() >= wire::kHitStatsSpacesMax && !spaces_.contains(digest))
-    // The table is full, so this namespace goes unreported.
+    // The table of namespaces is full, so return counters that will not appear in the statistics.
     return std::make_shared<Space>(digest);
   auto at = spaces_.find(digest);
   if (at == spaces_.end()) at = spaces_.emplace(digest, std::make_shared<Space>(digest)).first;
@@ -149,8 +149,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // The client reports hits that it then failed to read. Another master may have counted those
-  // hits, so cap the failures at the number of hits counted here.
+  // Cap the client's failed reads at the number of hits counted here. The client may report more,
+  // because some of its hits came from another master.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -179,9 +179,8 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
-// A prompt's blocks are stored in order, so `missing` starts with keys that were once stored and
-// ends with keys that never were. A prefix match stops at the first gap, so all keys of the first
-// kind are attributed to the same cause as missing[0], even if they are still stored.
+// Finds out why missing[0] is missing, and how many of the keys after it were ever stored. Those
+// keys get the same miss cause, because a prefix match cannot continue past missing[0].
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -189,8 +188,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // Sampled keys keep their eviction records longer than other keys. Such a record may stand in for
-  // those of the neighbouring keys, but only if it is so old that theirs may have been overwritten.
+  // Returns true if the key was evicted so long ago that the records of the prompt's other keys may
+  // have been overwritten. Only then is this key's record used to explain their misses.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -205,13 +204,15 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     why.cause = known->cause;
     why.ago = std::max<Nanos>(0, now - known->when);
   }
+  // A binary search works, because a prompt's blocks are stored in order: the keys that were ever
+  // stored form a prefix.
   auto end = std::ranges::partition_point(missing.subspan(1), [&](const BlockKey& key) {
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Later keys may have been stored too, but so long ago that only the sampled keys still have
-  // eviction records. Assume that the stored prefix ended halfway between the last sampled key with
-  // such a record and the first one without.
+  // Old evictions are remembered only for sampled keys, so the end of the once-stored prefix must
+  // be estimated. Use the midpoint between the last sampled key with an old eviction record and the
+  // next sampled key.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -23,7 +23,8 @@ class HitStats {
   static constexpr uint32_t kBlockTokensMax = 1 << 20;
   struct Space {
     explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
-    // Records the tokens per block. The first value wins, so that token totals never decrease.
+    // Records the block size in tokens. Later calls are ignored, because a smaller size would make
+    // the token counters go backwards.
     void note_block_tokens(uint32_t tokens) {
       uint32_t none = 0;
       if (block_tokens.load(std::memory_order_relaxed) == 0 && tokens <= kBlockTokensMax)
@@ -44,7 +45,7 @@ class HitStats {
     std::string record;
     wire::UnreadBlocks unread{};
     wire::PromptTokens prompt_tokens;
-    // A mark is a snapshot of the counters, used to compute recent statistics. The oldest is first.
+    // `marks` holds past snapshots of the counters, oldest first, for computing recent statistics.
     std::vector<std::pair<Nanos, wire::RecentHitStats>> marks;
     Nanos idle_since = kNever;
   };
@@ -60,9 +61,9 @@ class HitStats {
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
   // Returns how long the statistics have been collected.
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
-  // Explains why the first key is missing. If `named_only` is true, eviction records without a
-  // namespace are ignored. A master creates such records for the blocks of a lost node, because its
-  // index does not store namespaces.
+  // Explains why the first key is missing. If `named_only` is true, only eviction records with a
+  // known namespace are used. That excludes the blocks of lost nodes, whose namespace the master
+  // does not know.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
   // Adds an eviction record for a key whose namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
@@ -81,7 +82,7 @@ class HitStats {
 
  private:
   void count_blocks(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
-  // Takes a snapshot of the counters if one is due. Call it before changing them.
+  // Takes a snapshot of the counters if one is due. Call this before updating the counters.
   void mark(Space& space, Nanos now);
   void add_to_ended(const Space& space);  // REQUIRES: mutex_ is held.
   // Counts a lookup that a client has reported. Returns the number of blocks that the client missed

@@ -15,7 +15,8 @@ class Holdings {
     uint64_t used_bytes = 0, blocks = 0;     // Usage is summed over both tiers.
     uint64_t put_bytes = 0;                  // This counter is the running total of bytes put.
     PolicyKind policy = PolicyKind::kLru;
-    // follows_plan is true while the adaptive policy is active. gain_ppm is its gain over LRU.
+    // follows_plan is true while the adaptive eviction policy is active. gain_ppm is that policy's
+    // gain over LRU, in parts per million.
     bool follows_plan = false;
     int64_t gain_ppm = 0;
   };

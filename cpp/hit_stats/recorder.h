@@ -60,7 +60,7 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // This is the fixed overhead of one recorded prefix match, in units of one block hash.
+  // Each recorded prefix match counts as this many extra keys towards the buffer's size limit.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

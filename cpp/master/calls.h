@@ -20,9 +20,9 @@ namespace kvstore {
 
 class Calls {
  public:
-  // A Value is a request or its answer. Admin tools use JSON strings for both. A client that clears
-  // a namespace uses integers: it sends the lowest acceptable new version, and receives the version
-  // that was stored, or 0 on failure.
+  // A Value is a request or its answer. Admin calls use JSON strings. Calls that clear a namespace
+  // use version numbers: the request is the minimum new version, and the answer is the actual new
+  // version, or 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;

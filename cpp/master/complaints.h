@@ -14,7 +14,8 @@ namespace kvstore {
 
 class ClientComplaints {
  public:
-  // REQUIRES: the complaints name only nodes that are in the cluster, which bounds memory use.
+  // REQUIRES: the complaints mention only nodes in the cluster. Otherwise memory use would be
+  // unbounded.
   void add(const wire::Complaints& said, Nanos now) {
     const std::lock_guard lock(mutex_);
     note(&unreachable_, said.unreachable, now);
@@ -25,8 +26,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Called when the master itself loses contact with a node. Drops the clients' complaints that the
-  // node is unreachable, since the fault then lies with the node and not with their network.
+  // Drops the clients' complaints that they cannot reach this node. Call it when the node stops
+  // reporting to the master, which shows that the clients' network is not at fault.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);

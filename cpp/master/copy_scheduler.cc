@@ -13,8 +13,7 @@ using wire::CopyReason;
 
 // These limits bound the unfinished copy orders that have the same source node.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-// This limits a node's queue of blocks to copy. It applies to the copies that are triggered by a
-// client's request or by an access to an under-replicated block.
+// A node's copy queue accepts about this many blocks from client requests and block accesses.
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // One tick() rechecks at most this many under-replicated blocks.
 constexpr size_t kRecheckKeys = 16384;
@@ -72,9 +71,9 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// Schedules replica scans after a node has left or failed. If the node was fully drained first,
-// `repairs` is false, and the scans count under-replicated blocks without copying them. The drain
-// skipped those blocks on purpose, because they are too old to be worth a copy.
+// Makes the remaining nodes scan for under-replicated blocks after a node has left or failed. If
+// `repairs` is false, the blocks are counted but not copied. That is used after a drain, which has
+// already copied every block worth keeping.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -83,10 +82,8 @@ void CopyScheduler::on_loss(bool repairs) {
   }
 }
 
-// Called when `member` becomes able to receive replicas. Schedules a replica scan on `member`
-// itself, on the nodes known to have under-replicated blocks, and on nodes older than wire version
-// 4. Those old nodes do not report block accesses, so only a scan finds their under-replicated
-// blocks.
+// Schedules scans for under-replicated blocks, because `member` has just become available as a copy
+// destination.
 void CopyScheduler::on_destination(Member& member) {
   for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
@@ -94,13 +91,15 @@ void CopyScheduler::on_destination(Member& member) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
     } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
                other->node.version < 4) {
+      // Nodes older than wire version 4 are always scanned. They do not report block accesses, so
+      // the master may not know that they have under-replicated blocks.
       scan_soon(*other, true);
     }
   }
 }
 
-// A warm restart does not by itself trigger re-replication. In a full cluster, re-replication would
-// only bring back old replicas that were evicted on purpose.
+// The blocks of a node in a warm restart are not re-replicated, because the node brings them back.
+// In a full cluster, re-replication would only recreate replicas that were evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
@@ -246,9 +245,7 @@ wire::CopyInstructions CopyScheduler::take_instructions(Member& member) const {
   return instructions;
 }
 
-// Records that a node has started or stopped draining. A node drains again at shutdown even if an
-// operator has already drained it. The second drain inherits the first one's progress
-// (`covered_until`), so that it does not copy the same blocks again.
+// Records that a node has started or stopped draining.
 void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   MemberCopies& copies = member.copies;
   const bool is_first = !std::exchange(copies.known, true);
@@ -262,13 +259,14 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   copies.drain.is_whole = delta.drains_all || member.state.disk_capacity_bytes == 0;
   copies.drain.since_join = is_first;
   copies.drain.progress.stage = wire::DrainStage::kRunning;
+  // Keep the previous drain's progress, so that the drain at shutdown does not copy the blocks that
+  // an operator's drain has already copied.
   if (before.is_whole) copies.drain.covered_until = before.covered_until;
   orders_.fail_all_to(member);
 }
 
-// Handles the block accesses that a node has reported. Each access is forwarded to the other nodes
-// that hold the block, and a copy is queued if the block has too few replicas. Puts are not
-// forwarded, because the other nodes have just stored the block too and would count it as reused.
+// Forwards a node's block accesses to the other nodes that hold those blocks. Also queues a copy of
+// each accessed block that has too few replicas.
 void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                               std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
@@ -279,6 +277,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
     const wire::Offer& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
+      // Do not forward a put. The other node received the same put, and would mistake a second
+      // access for reuse.
       if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
         unsent.push_back(delta.used[i]);
     }
@@ -289,8 +289,7 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // Replica scans add under-replicated blocks to the same queue, so raise the limit by their
-  // number.
+  // The limit leaves extra room for the under-replicated blocks that replica scans have queued.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -300,8 +299,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
 
 // ---- under-replicated blocks --------------------------------------------------------------------
 
-// Records the block if it is under-replicated, and returns whether it should be copied from
-// `member`. If a draining node holds the block, only that node's drain copies it.
+// Counts the block if it is under-replicated, and returns true if `member` should be the source of
+// a new copy. A block on a draining node is left for the drain to copy.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;

@@ -26,8 +26,8 @@ namespace kvstore {
 
 class CopyScheduler {
  public:
-  // A block that many hosts read often is replicated to at most this many nodes. A host that reads
-  // the block often enough on its own may get a local replica beyond this limit.
+  // A hot block is replicated to at most this many nodes to spread its load. The limit does not
+  // apply to local replicas for hosts that read the block often.
   static constexpr size_t kSpreadReplicasMax = 8;
 
   CopyScheduler(Index& index, const Members& members) : index_(index), members_(members) {}
@@ -35,9 +35,9 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // Tracks a node's warm restart. While the node is down, lookups do not see its blocks, but the
-  // blocks still count as replicas. The old index entries are removed when the node returns or
-  // times out. `id` is the node's disk_id. Call this before exchange() or observe().
+  // Tracks a node's warm restart. Until the node returns or times out, its blocks are hidden from
+  // lookups but are not re-replicated. `id` is the node's disk_id. Call this before exchange() or
+  // observe().
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
   void give_up_restart(const Member& member);
   bool any_restarts() const { return !away_.empty(); }
@@ -47,8 +47,8 @@ class CopyScheduler {
   // means that the index has the blocks of every node.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
-  // Handles a node's report at a standby master. A standby records the node's state, and forwards
-  // only block accesses and the copies that clients have requested.
+  // Handles a node's report at a standby master. The returned instructions contain only
+  // client-requested copies and block accesses from other nodes.
   wire::CopyInstructions observe(Member& member, const wire::CopyDelta& delta);
   // Starts a term as leader: drops all work in progress, and schedules a scan of every node.
   void begin_term();
@@ -64,13 +64,14 @@ class CopyScheduler {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
-    // If set, re-replication must run when the node returns, even if the node has lost no blocks.
+    // If set, the cluster is scanned for under-replicated blocks when this node returns from its
+    // restart.
     bool needs_repair = false;
   };
   struct Replicas {
     Nodes holders;  // Nodes that have the block in DRAM come first.
-    // This counts the replicas, including those on restarting nodes but not on lost or draining
-    // ones.
+    // `count` is the number of replicas. It includes restarting nodes, but not lost or draining
+    // nodes.
     size_t count = 0;
     bool has(const Member& member) const { return std::ranges::count(holders, &member) > 0; }
   };

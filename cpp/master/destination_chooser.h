@@ -15,13 +15,12 @@ inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 class DestinationChooser {
  public:
   using Nodes = std::vector<Member*>;
-  // If `once` is true, all blocks use the same ranking of nodes. Otherwise each chunk gets a new
-  // one.
+  // The candidate nodes are ranked again for each chunk of blocks, unless `once` is true.
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
-  // Returns the best node to copy the block to. Returns null if no node is eligible, or if the
-  // block is so old that every eligible node would evict it first.
+  // Returns the best node to copy the block to, or null if there is none. A full node is skipped if
+  // the block is so old that the node would evict it next.
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {
@@ -54,9 +53,8 @@ class DestinationChooser {
  private:
   static constexpr size_t kChunkKeys = 256;
   static Nanos age_kept(const NodeLoad& load) { return std::max(load.eviction_age, load.ssd_age); }
-  // Returns how many bytes a node can receive without evicting. Only 7/8 of its free space counts,
-  // because allocations are rounded up, and because a node keeps more space in reserve as it stores
-  // more blocks.
+  // Returns how many bytes a node can receive without evicting. An eighth of its free space is set
+  // aside for allocation overhead and for the node's free-space reserve.
   static uint64_t room_of(const Member& peer) {
     const uint64_t room = peer.state.load.free_bytes / 8 * 7;
     return room - std::min(room, peer.orders.bytes_in);

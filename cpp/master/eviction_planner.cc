@@ -5,8 +5,8 @@
 namespace kvstore {
 namespace {
 
-// This budget bounds the work of one exchange() call. It applies separately to processing the
-// queued prefix matches and to choosing the blocks to evict.
+// This limits the work per exchange() call. Processing prefix matches and choosing blocks to evict
+// each get a budget of this size.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
 // These thresholds are fractions of a tenant's quota, and provide hysteresis. A tenant counts as
@@ -23,7 +23,8 @@ void leave_plan(MemberHints& node) {
   count_coming(node);
 }
 
-// Queues an eviction hint. If the queue is full, the hint is lost and the block is evicted by age.
+// Queues an eviction hint. If the queue is full, the hint is dropped, and the node falls back to
+// LRU for that block.
 void send(MemberHints& node, const BlockKey& key, bool retain) {
   if (node.capacity_bytes == 0 || node.unsent.size() == wire::kHintsMax) return;
   node.unsent.push_back({key, retain});
@@ -80,8 +81,8 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
   return tenants_.try_emplace(name, static_cast<Plan::Tenant>(tenants_.size() + 1)).first->second;
 }
 
-// Marks the tenants that have reached their SSD quota, or their DRAM quota if there is no SSD tier.
-// When such a tenant stores new blocks, the eviction plan evicts other blocks of the same tenant.
+// Marks the tenants that have reached their quota, so that their new blocks evict only their own
+// old blocks. The SSD quota is used if there is an SSD tier, and otherwise the DRAM quota.
 void EvictionPlanner::follow_quotas() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {

@@ -2,8 +2,9 @@
 // prompt, so the leading master computes the eviction plan (policy/plan.h) from the prefix matches,
 // and sends eviction hints in its replies to the nodes' reports.
 //
-// A hint can mark a block as "evict first", but the node keeps that block until it needs the space.
-// New puts are therefore steered to the nodes that have marked blocks (eviction/planned_order.h).
+// A node evicts a block marked "evict first" only when it needs space. New puts are therefore
+// steered to the nodes that hold such blocks, so that those blocks get replaced
+// (eviction/planned_order.h).
 //
 // All methods are thread-safe. A prefix match only queues its keys, and each exchange() call
 // processes a bounded part of that queue. The class reads no clock: callers pass `now`.
@@ -25,8 +26,9 @@ class EvictionPlanner final : public Plan::Store {
   // Removes and returns the queued prompts, which a standby master forwards to the leader.
   std::vector<wire::Prompt> take_prompts();
 
-  // Advances the eviction plan, and returns the hints for the reporting node. Call it for every
-  // report, because the plan tracks the blocks of all nodes. A standby master discards its plan.
+  // Updates the eviction plan from a node's report, and returns that node's eviction hints. Call it
+  // for every report. If `leads` is false, the plan is discarded, because only the leader plans
+  // evictions.
   wire::EvictionPlan exchange(const MemberTable& members, const wire::Report& report,
                               std::span<const StripeDelta> deltas, bool leads, Nanos now);
 

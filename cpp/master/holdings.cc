@@ -32,8 +32,8 @@ Holdings::Size ClusterHoldings::size() const {
     sum.follows_plan = member->follows_plan;
     sum.gain_ppm = member->gain_ppm;
   }
-  // The totals are unreliable while any node is unresponsive. Reporting zero usage makes the
-  // hit-ratio curve keep its previous estimate of the capacity.
+  // The total usage is unreliable while a node is unresponsive. Report zero, which the hit-ratio
+  // curve treats as unknown.
   if (any_silent()) sum.used_bytes = 0;
   sum.policy = static_cast<PolicyKind>(std::ranges::max_element(by_policy) - by_policy.begin());
   return sum;

@@ -13,14 +13,15 @@ class ClusterHoldings final : public Holdings {
   ClusterHoldings(const Index& index, const Tenancy& tenancy, const Members& members)
       : index_(index), tenancy_(tenancy), members_(members) {}
 
-  // Returns the totals over all members, and the eviction policy that governs the most DRAM.
+  // Returns the totals over all nodes. If the nodes use different eviction policies, the result
+  // names the one with the largest share of DRAM.
   Size size() const override;
   bool holds(const BlockKey& key, uint64_t) const override;
   size_t count_on_disk(std::span<const BlockKey> keys, uint64_t) const override;
   bool holds_all_shards(const BlockKey& key, uint16_t ranks) const;
   bool is_away(const BlockKey& key) const override;
   bool any_silent() const { return members_.any_suspect(); }
-  // Returns true if all of the nodes are silent or gone, or if the list is empty.
+  // Returns true if none of these nodes is still reporting to the master.
   bool are_silent(std::span<const NodeNumber> nodes) const;
 
  private:

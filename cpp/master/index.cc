@@ -23,9 +23,8 @@ constexpr std::chrono::microseconds kSweepPause{20};
 // A table is at most 4/5 full, and 2/3 full after a resize, so an entry costs 61 to 74 bytes.
 bool is_full(uint64_t keys, uint64_t capacity) { return keys * 5 > capacity * 4; }
 
-// Returns the tensor-parallel rank and world size that are encoded in the key's last bytes. An
-// application-defined key may have arbitrary bytes there. If they are invalid, the result is {0,
-// 0}, and the key shares its index entry with no other key.
+// Returns the tensor-parallel rank and world size that are encoded in the key's last bytes. Returns
+// {0, 0} if those bytes are invalid, as they may be in an application-defined key.
 Shard shard_of(const BlockKey& key) {
   const Shard shard{rank_of(key), world_size_of(key)};
   return shard.rank < shard.world_size && shard.world_size <= kGroupedRanksMax ? shard
@@ -269,9 +268,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns null if lookups must ignore the replica, and otherwise the state of its incarnation (see
-// index.h). Stale replicas are always ignored. Those on a restarting node are ignored unless
-// `hidden_too` is set.
+// Returns the replica's IncarnationState, which identifies its node. Returns null if the replica is
+// stale, or if its node is restarting and `hidden_too` is false.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -365,8 +363,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    // `last` caches the previous replica's node, to skip both list searches below if the node
-    // repeats.
+    // `last` is the previous replica's node. Further replicas on that node skip the searches below.
     std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;
@@ -438,8 +435,8 @@ bool Index::drop_dead(Table& table, uint32_t at) {
   return any;
 }
 
-// While the sweep has released the lock, another thread can move an entry into the part of the
-// table that is already swept. The sweep therefore repeats until it finds nothing to remove.
+// Sweeping repeats until a full pass finds no stale entry. A single pass can miss entries, because
+// other threads may move them while the lock is released.
 bool Index::sweep() {
   if (swept_ == 0 && !may_have_dead_.exchange(false)) return true;
   Table& table = tables_[swept_];

@@ -66,8 +66,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Starts a new sync of one partition of the node's block table. Returns the id (incarnation) with
-  // which to tag the synced replicas, or kNone if the ids are exhausted.
+  // Returns a new id (incarnation) for tagging the replicas that a node is about to report. Passing
+  // the id to end() later invalidates all of them at once. Returns kNone if no ids are left.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
@@ -91,16 +91,15 @@ class Index {
   struct WritersWanted {
     // These are the tensor-parallel sizes to try. REQUIRES: none exceeds kGroupedRanksMax.
     std::span<const uint16_t> sizes;
-    std::span<const NodeNumber> without;
-    bool run = false;
+    std::span<const NodeNumber> without;  // The search ignores these nodes.
+    bool run = false;                     // If set, the search stops at the first missing block.
   };
-  // Finds the tensor-parallel size with which each block was stored. writers[i] is set to the first
-  // of `wanted.sizes` for which keys[i] has all its shards, or else to 0. The nodes with those
-  // shards are added to `holders`. The search ignores the nodes in `wanted.without`, and stops at
-  // the first miss if `wanted.run` is true.
+  // Finds the tensor-parallel (TP) size with which each block was stored. writers[i] becomes the
+  // first TP size in `wanted.sizes` for which keys[i] has all shards, or 0. The nodes with those
+  // shards are added to `holders`.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
-  // Returns true if the key is still indexed, but all its replicas are stale or hidden.
+  // Returns true if the key is still indexed, but each replica is stale or on a restarting node.
   bool is_lost(const BlockKey& key) const;
   // Returns how many leading keys each node holds, longest prefix first. Nodes that lack the first
   // key are left out.

@@ -27,10 +27,10 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // Applies all changes in a node's report as one batch, so that the index can prefetch. `join`
-  // identifies the connection that carried the report. If the node has reconnected since, the
-  // report is refused.
-  // REQUIRES: each `stripe` is below kStripes, and no stripe begins twice.
+  // Applies all changes in a node's report to the index, in one batch to allow prefetching. Refuses
+  // the report if it came over an old connection, as identified by `join`.
+  // REQUIRES: each delta's `stripe` is below kStripes, and at most one delta per stripe sets
+  // `begins`.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
   // Hides a restarting node's blocks from lookups. CopyScheduler removes them from the index later.
   void hide(Member& member);

@@ -1,5 +1,5 @@
 // Leadership tracks whether this master is the leader, and whether its view of the cluster is up to
-// date. A master without a state file or etcd always leads, in term 0.
+// date. A master without a state file or etcd is always the leader, in term 0.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
@@ -17,15 +17,16 @@ class Leadership {
   struct State {
     uint64_t term = 0;
     bool leads = true;
-    bool knows_versions = true;  // If false, this master may have missed a namespace clear.
+    // If false, a namespace may have been cleared without this master's knowledge.
+    bool knows_versions = true;
   };
   State state(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
   // Updates the state, and returns true if this master has just become the leader. The state
-  // expires at the given deadlines, so a process that was frozen does not wake up believing that it
-  // leads.
+  // expires at the given deadlines, so that a master cannot keep acting as leader after a long
+  // pause.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);
@@ -45,7 +46,8 @@ class Leadership {
     if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
     awake_until_.store(later(now, timing.master.master_asleep));
   }
-  // A master is *behind* if another master reaches more nodes. Its clients should then switch.
+  // A master is *behind* if another master reaches more nodes. Its clients should then switch
+  // masters.
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }

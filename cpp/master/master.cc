@@ -21,8 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  // When a node stops reporting, the other nodes that hold its under-replicated blocks take over
-  // counting them. Reset its own count, so that those blocks are not counted twice.
+  // Reset an unresponsive node's count of under-replicated blocks. Other nodes with the same blocks
+  // now count them, so they would be counted twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
@@ -65,8 +65,8 @@ void Master::forget(NodeNumber number) {
   registry.forget(*member);
 }
 
-// Only the leader may expire a node that is in the persisted membership. If a standby master hears
-// nothing from a node, the standby itself may be the one that is cut off.
+// Only the leader may remove an unresponsive node from the persisted node list. A standby master
+// cannot tell whether the node has failed or its own network has.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   std::vector<wire::ClusterNode> struck_off;
   auto lock = members_.lock();
@@ -80,8 +80,8 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   }
   registry.tick(leadership.state(now).leads, now);
   copies_.tick(now);
-  // Expire idle namespaces only if every node reports its usage per namespace. Nodes that use gRPC
-  // or wire version 1 do not report it.
+  // Expire idle namespaces only if all nodes have wire version 2 or later. Other nodes do not
+  // report usage per namespace, so a namespace in use could look idle.
   if (std::ranges::all_of(members_.table(),
                           [](const auto& row) { return row.second->node.version >= 2; })) {
     const auto may_be_held = [this](const std::string& digest) {
@@ -268,24 +268,23 @@ void Master::note_eviction_records(const wire::Report& report, std::span<const S
   }
 }
 
-// Exchanges token revocations, match counts and prompts with other masters, using the reporting
-// node as a relay. Revocations flow both ways, so a master that lost its state learns them again.
+// Exchanges token revocations, hit statistics and prompts with the other masters. Masters do not
+// connect to each other, so the reporting node relays the data.
 void Master::relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now) {
+  // Accept revocations from the node, so that a master that has lost its state recovers them.
   revocations->merge(report.revocations);
   if (revocations->known()) {
     reply->revocations_seen = report.revocations_seen;
     reply->revocations = revocations->all_if_changed(&reply->revocations_seen);
   }
   for (const wire::MasterMatches& matches : report.matches) {
-    // Skip this master's own statistics. A node may relay them back after it has reconnected to
-    // this master at another address.
+    // Skip this master's own statistics, which a node may echo back after reconnecting.
     if (matches.master == name_) continue;
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // Standby masters forward the prompts that they have matched to the leader, via the nodes. They
-  // do so on every report, because the leader's eviction plan must know a prompt while its blocks
-  // are still being stored.
+  // The leader's eviction plan needs each prompt before all its blocks are stored. A standby master
+  // therefore forwards its prompts in every reply, and the node relays them to the leader.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

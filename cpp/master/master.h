@@ -40,9 +40,8 @@ struct MemberStatus {
   bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  // If `absent` is set, the node is offline and clients skip it when they remove blocks. If
-  // `can_be_owed` is set, the master can persist those removals and deliver them once the node is
-  // back.
+  // `absent` is true if the node is marked as offline. `can_be_owed` is true if the master can save
+  // block removals for the node until it is back online.
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
@@ -58,8 +57,8 @@ class Master {
     wire::Joined reply;
     uint64_t join = 0;  // This sequence number increases each time the same node joins again.
   };
-  // Handles a node's request to join. Returns nullopt if the caller must retry later. The member
-  // counts as running only while `connection` is alive.
+  // Handles a node's request to join. Returns nullopt if the caller must retry later. The master
+  // treats the node as running until the `connection` pointer expires.
   std::optional<Joined> join(const wire::Join& join, Nanos now,
                              std::weak_ptr<const void> connection = {});
   // Sets this master's addresses, which joining nodes receive for failover.
@@ -81,8 +80,8 @@ class Master {
   // Adds to the reply what a client must know about the cluster's nodes before it removes or
   // overwrites blocks.
   void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
-  // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the first
-  // of those blocks that is not stored yet.
+  // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the
+  // prompt's first uncached block.
   std::vector<NodeNumber> place(const BlockKey& key, size_t replicas, const std::string& host,
                                 Nanos now) const;
 
@@ -99,9 +98,8 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics summed over all masters, or only this master's if `own` is true. The
-  // `tenant` filter is not applied to the other masters' statistics, so the result may still
-  // include other tenants.
+  // Returns the hit statistics summed over all masters, or only this master's if `own` is true.
+  // `tenant` filters only this master's statistics, so the caller must filter the sum again.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

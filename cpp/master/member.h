@@ -20,8 +20,8 @@ namespace kvstore {
 struct MemberStripes {
   struct Stripe {
     std::optional<Index::Incarnation> current;
-    // While a node resends its block list, the new index entries are tagged with this id. The old
-    // entries, tagged with `current`, keep serving lookups.
+    // `filling` is the id that tags new index entries while a node resends its block list. Until
+    // that finishes, lookups still see the old entries.
     std::optional<Index::Incarnation> filling;
   };
   // This mutex guards the next three fields. It comes after Members::lock() in the lock order.
@@ -38,7 +38,7 @@ struct UnderReplicatedBlock {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos used_at = 0;
-  // `replicas` is the desired number of replicas. If it is zero, a failed copy is not retried.
+  // `replicas` is the desired number of replicas. Zero marks a one-off copy that is not retried.
   uint8_t replicas = 0;
   wire::CopyReason reason{};
   uint8_t failures = 0;
@@ -59,8 +59,8 @@ struct MemberCopies {
   // This flag is set if the node's previous process announced a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
-  // Other nodes have reported these accesses to blocks that this node also holds. The next reply
-  // forwards them to this node.
+  // This queue holds other nodes' accesses to blocks that this node also stores. The master's next
+  // reply delivers them to this node.
   std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
@@ -103,10 +103,10 @@ struct MemberRecord {
   std::vector<uint64_t> storage;
   // The map gives the last reported journal position of each disk, by disk id.
   std::map<uint64_t, DiskPosition> positions;
-  // If the node joined before the master could read its state store, the Join request is kept here
-  // to be validated later.
+  // `unchecked` is a Join request that still needs validation, because the master could not read
+  // its state store when the node joined.
   std::optional<wire::Join> unchecked;
-  // The pointer expires when the connection of the member's latest join closes.
+  // This pointer expires when the node's current connection closes.
   std::weak_ptr<const void> connection;
   uint64_t changes_seen = 0;
   bool has_changed = false, is_stored = false;
@@ -132,8 +132,8 @@ struct MemberHints {
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  // Both count "evict first" hints for this node: num_unsent those that are still queued, and
-  // num_sent those that were sent in the latest reply.
+  // num_unsent is the number of "evict first" hints queued for this node. num_sent is the number
+  // sent in the latest reply.
   uint64_t num_unsent = 0, num_sent = 0;
   // coming_bytes estimates the space that the pending evict-first hints will free. It may be read
   // without the mutex.
@@ -147,7 +147,7 @@ struct Member {
   // state.load is unknown before the first report, and for nodes of wire version 1.
   wire::NodeState state;
   Nanos reported_at = 0;
-  // This flag is set once the node has not reported for so long that its blocks are re-replicated.
+  // `lost` is true once the node has been unresponsive long enough to trigger re-replication.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
   // The value is empty for nodes before wire version 3, which do not support token revocation.

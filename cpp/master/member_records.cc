@@ -12,8 +12,8 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// Each deferred block removal is charged as at least this many keys. The limit on deferred keys
-// therefore also bounds the number of entries in the state store.
+// A deferred block removal counts as at least this many keys towards the key limit, so that many
+// tiny removals cannot flood the master's state store.
 constexpr size_t kDeferralKeysMin = 64;
 // Small deferred block removals are merged into larger entries. Merging stops at this many keys,
 // because etcd limits the size of a value.
@@ -256,9 +256,8 @@ void MemberRecords::make_room() {
   }
 }
 
-// Called when too many block removals are deferred for the offline nodes in `members`. Replaces the
-// individual keys of one namespace with an order to drop that whole namespace. The victim is the
-// largest namespace of the largest tenant, measured by the keys deferred for the first node.
+// Shrinks the backlog of block removals for the offline nodes in `members`. All removals in one
+// namespace are replaced by a single order to drop that namespace.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -271,6 +270,8 @@ void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
     by_tenant[deferral.tenant] += weight_of(deferral.missed);
     by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
   }
+  // Pick the tenant with the largest backlog, and then that tenant's namespace with the largest
+  // backlog.
   const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
   for (const auto& [epoch, keys] : members)
     put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
@@ -308,9 +309,8 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// When a node restarts, its old record is marked as replaced, and is kept so that the new process
-// can find the block removals that it missed. The record is erased only after that mark has been
-// persisted and read back, because until then another master may defer more removals for it.
+// A restarted node's old record is kept until the node has applied the block removals that it
+// missed.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -319,6 +319,8 @@ void MemberRecords::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
+      // Keep the record until its kReplaced state is persisted. Before that, another master may
+      // still add block removals to it.
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
     } else if (record.state == State::kReplaced
                    ? !has_storage(record.storage)
@@ -408,9 +410,9 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // Restoring the state store from a backup can bring back the records of nodes that have since
-  // left, so mark unknown records as inactive. If such a node has in fact just joined another
-  // master, that master will register it again.
+  // These records reappeared when the state store was restored from a backup. Mark them as
+  // inactive, because their nodes have probably left. A node that is still running will be
+  // registered again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

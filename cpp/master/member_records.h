@@ -11,9 +11,12 @@
 // A record becomes active again when its node returns, and is *replaced* when another process joins
 // with its disk or pool. Records are keyed by the process's epoch.
 //
-// If an offline node misses too many block removals, it is ordered to drop whole namespaces
-// instead, and finally all its blocks. Each disk stores the id of the cluster's membership. A
-// master can thus recognise a disk whose record it has erased, and have that disk emptied.
+// The backlog of removals is bounded. If an offline node misses too many, it must drop whole
+// namespaces, or even all its blocks, when it returns.
+//
+// If a node returns after its record was erased, its disks are emptied, because its missed removals
+// are unknown. The master recognises such disks by the cluster's membership id, which each disk
+// stores.
 //
 // The records are key-value pairs, which kvstore/master/leadership.py keeps in a file or in etcd:
 //   1. take_writes() returns the pending changes.
@@ -40,12 +43,12 @@ class MemberRecords {
  public:
   // At most this many records of expired members are kept. The oldest are erased first.
   static constexpr size_t kAwayMax = 256;
-  // At most this many removed keys are remembered for an offline node. Beyond that, the node must
-  // drop a whole namespace when it returns. The second limit is for nodes whose membership has
-  // expired.
+  // The master saves at most this many removed keys for an offline node. If there are more, the
+  // node must drop a whole namespace when it returns. kStruckOffKeysMax applies once the node's
+  // membership has expired.
   static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
-  // At most this many orders to drop a namespace are kept for all offline nodes together. Beyond
-  // that, the node with the most orders must drop all its blocks instead.
+  // This limits the total number of "drop namespace" orders saved for offline nodes. Above the
+  // limit, the node with the most orders must drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
   // Journal positions are kept for this many disks. The least recently updated is dropped first.
   static constexpr size_t kDisksMax = 4096;
@@ -69,35 +72,36 @@ class MemberRecords {
   const std::map<uint64_t, Record>& records() const { return records_; }
   const Record* find(uint64_t epoch) const;
   uint64_t changes() const { return changes_; }
-  // Returns the stored membership's random id, or zero if none has been read or created yet.
+  // Returns the random id of the cluster's persisted node list, or zero if the id is not known yet.
   uint64_t id() const;
 
   // Marks a node's record as active. Any other record with the same disk or DRAM pool belongs to an
   // earlier process, and is marked as replaced.
   void activate(Record record);
   void forget(uint64_t epoch, bool as_absent = false);
-  // Returns the given epoch, plus those of the other node processes that used the same disk or DRAM
-  // pool.
+  // Returns the ids (epochs) of all node processes that have used this node's disks or DRAM pool,
+  // including `epoch` itself.
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   bool is_absent(uint64_t epoch) const;
   // Returns true if a node's record lists any of these disk or pool ids. Records in the state
   // kReplaced are ignored.
   bool has_storage(std::span<const uint64_t> storage) const;
-  void erase(uint64_t epoch);  // Erases the record of a member whose blocks cannot come back.
+  // Erases the record of a node that cannot return with its old blocks.
+  void erase(uint64_t epoch);
   // Returns true once the state store lists the node as active. By then, this master has also read
   // all block removals that the node missed while it was offline.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
-  // Returns a disk's latest journal position. Positions outlive member records, because a node with
-  // an outdated clone of the disk may try to join at any time.
+  // Returns a disk's latest journal position, which is used to detect outdated clones of the disk.
+  // The position is kept even after the disk's node has left.
   std::optional<DiskPosition> position_of(uint64_t disk) const;
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the offline nodes for which a block removal in this namespace must be saved. A node is
-  // left out if it already has to drop the whole namespace. If `unpins` is true, the same applies
-  // to an unpin instead of a removal.
+  // Returns the offline nodes that must later be sent a block removal (or an unpin, if `unpins` is
+  // true) in this namespace. Nodes that already have such an order for the whole namespace are
+  // skipped.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
   // Saves a block removal for delivery to nodes that are offline. Pass the result to has_read() to
   // learn whether the removal has been persisted.
@@ -134,9 +138,9 @@ class MemberRecords {
   int event_fd() const { return wanted_.fd(); }
   bool wants_sync() const { return taken_ticket_ < ticket_; }
   Writes take_writes();
-  // Merges in the data read from the master's state store. Corrupt values are skipped, and their
-  // keys are returned. If `rewound` is true, the state store has lost data, and the lost entries
-  // are queued to be written again.
+  // Merges in the data read from the master's state store, and returns the keys of any corrupt
+  // values. Pass true for `rewound` if the state store has lost data, so that the lost entries are
+  // written again.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 

@@ -62,10 +62,9 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   return &member;
 }
 
-// Returns true if the node must not join, because its disk may be a clone of another node's disk.
-// While the original disk is idle the two look identical, so the joining node waits. It is refused
-// once the original's journal advances. A process at the other node's own address counts as a
-// restart, not a clone.
+// Returns true if the node must not join now, because its disk may be a clone of another node's
+// disk, such as a volume snapshot. A clone is provably outdated only once the original's journal
+// has advanced, so until then the node waits.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -74,18 +73,20 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
         std::ranges::find_first_of(storage, join.storage) == storage.end())
       continue;
     store_positions(*other);
+    // The same disk at the same address means that the node has restarted, so the disk is not a
+    // clone.
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
-    // Wait if the disk's other owner reported recently. It may still be running, and about to
-    // rejoin after a master restart or a broken connection.
+    // Make the joining node wait if another node with the same disk id reported recently. That node
+    // may still be running and about to reconnect.
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // A node exits when it learns that its disk is outdated. Do not say so while the state store is
-  // failing, because this master's own data may then be stale.
+  // Report outdated disks only while the master's state store is readable. The report makes the
+  // node exit, so it must not be based on stale data.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -96,16 +97,15 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // The journal position in a Join can be older than the stored one, if the node has meanwhile
-    // reported to another master. That is harmless if the same process reported both positions.
+    // An old journal position is harmless if the same node process also reported the newer one. The
+    // node has merely reported to another master since it sent this Join.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
 }
 
-// Persists the journal positions of the node's disks. A stored position that belongs to a different
-// process is not overwritten, because it means that a newer process has taken over the disk and
-// joined another master.
+// Persists the journal positions of the node's disks. Skips a disk whose stored position came from
+// another node process, because that process now owns the disk.
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
@@ -114,16 +114,16 @@ void MemberRegistry::store_positions(const Member& member) {
   }
 }
 
-// Checks whether a joining node's record was erased while the node was offline. The master then no
-// longer knows which block removals the node missed, so the node must drop its blocks. Returns what
-// to drop (kEverything or kDisks), or null if the node may keep its blocks.
+// Returns which blocks a joining node must drop (kEverything or kDisks), or null for none. Blocks
+// must be dropped if the master has erased the node's record, because the record listed the block
+// removals that the node missed.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
     return wire::Missed::kEverything;
   const auto is_lost = [&](uint64_t id) {
-    // If the node cannot read its disks' journals, join.disks is empty. A stored journal position
-    // then shows that the disk was once used in this cluster.
+    // Check whether this cluster has used the disk before. If the node could not read the disk's
+    // journal, rely on the master's own record of the disk.
     const auto disk = std::ranges::find(join.disks, id, &DiskHistory::disk);
     const bool has_served = disk != join.disks.end()
                                 ? disk->membership_id == member_records_.id()
@@ -133,10 +133,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// Handles a node that was upgraded from wire version 4 or older, and came back with its DRAM pool
-// but without its disks. Such old disks store no membership id, so no master could later detect
-// that they are stale. They therefore get a record of their own, with an order to empty them if
-// they return.
+// Handles a node that returns from an upgrade without its disks, by saving an order to empty those
+// disks if they reappear. Disks written before wire version 5 need this order, because the master
+// cannot otherwise detect that they are stale.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -152,8 +151,8 @@ void MemberRegistry::keep_older_disks(const Member& member) {
   }
 }
 
-// A disk's journal position changes constantly while its node runs, so tick() persists the position
-// only after the node has stopped.
+// tick() persists the disk journal positions of stopped nodes only. Those of running nodes change
+// too often.
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member)) store_positions(*member);
@@ -185,17 +184,16 @@ void MemberRegistry::unlist(Member& member) {
   members_.note_change();
 }
 
-// Records the node as active, and removes any other node with the same address, disk or pool. If
-// `join` is null, the call comes from a report, which may be stale. In that case the other node is
-// removed only if it has stopped reporting.
+// Records the node as active, and removes any other node with the same address, disk or DRAM pool.
+// `join` is null if a report triggered the call.
 void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   const MemberRecords::Record* const known = member_records_.find(member.node.epoch);
   if (!uses_grpc(member) && member_records_.is_known()) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       member_records_.defer_all(member.node.epoch, lost);
     if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
-    // Masters may know a node by different addresses. Keep the stored address unless the member has
-    // changed, so that masters do not keep overwriting each other.
+    // Keep the stored address unless the node itself has changed. Two masters may know the node by
+    // different addresses, and would otherwise keep overwriting each other's record.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
@@ -207,6 +205,7 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
+    // A report may be stale, so only a Join request can displace a node that is still responsive.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -219,14 +218,14 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// Retires the old node `before`, because the new node `member` has taken its address. The old
-// node's disks may still return at another address. Its DRAM pool counts as lost if the new node
-// runs on the same host and did not take the pool over.
+// Retires an old node (`before`) whose address a new node (`member`) has taken. The old node's
+// record is kept if its disks or DRAM pool could return at another address.
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
   member_records_.forget(before.node.epoch);
   const auto is_disk = [&](uint64_t id) { return member_records_.position_of(id).has_value(); };
+  // The old node's DRAM pool counts as lost if a new node on the same host has not reused it.
   if (member_records_.is_known() && before.node.version >= 5 && before.host == member.host &&
       std::ranges::none_of(storage, is_disk))
     member_records_.defer_all(before.node.epoch, wire::Missed::kEverything);
@@ -260,8 +259,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// A node of wire version 4 does not understand the order to drop all its blocks, so this replaces
-// the order with one order per namespace. The namespaces are known from the node's first report.
+// Replaces a "drop all blocks" order with one "drop namespace" order for each namespace on the
+// node. Nodes of wire version 4 understand only the second form.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -275,9 +274,8 @@ void MemberRegistry::spell_out(const Member& member, const wire::Report& report)
   member_records_.on_applied(member.node.epoch, names);
 }
 
-// Returns the block removals that the node missed while offline, except those already sent on this
-// connection. A node older than wire version 4 cannot apply them, so they are marked as done at
-// once.
+// Returns the block removals that the node missed while offline and has not been sent on this
+// connection.
 std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
   std::vector<wire::Missed> unsent;
   std::vector<uint64_t> names;
@@ -287,6 +285,8 @@ std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
     if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
   }
   member.record.missed_sent = {names.begin(), names.end()};
+  // Nodes older than wire version 4 cannot apply deferred block removals, so expect no
+  // acknowledgement.
   if (member.node.version < 4) member_records_.on_applied(member.node.epoch, names);
   return unsent;
 }
@@ -415,9 +415,9 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// Restoring the state store from a backup can bring back the records of a running node's earlier
-// processes. This erases them, because the node has already applied the block removals that were
-// deferred for those processes.
+// Erases obsolete node records that reappeared when the state store was restored from a backup. A
+// record is obsolete if its node has since restarted and applied the record's deferred block
+// removals.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;

@@ -1,7 +1,6 @@
 // MemberRegistry keeps the master's in-memory table of nodes (members.h) in sync with the persisted
-// list (member_records.h). The table includes active nodes that are not reporting, because a client
-// that removes a block must reach them too. Nodes marked absent are included so that operators see
-// them.
+// list (member_records.h). Unresponsive nodes stay in the table, so that block removals do not
+// overlook them and operators can see them.
 //
 // A node that was cut off cannot bring a removed block back:
 //   1. Node A stays silent. tick() *fences* it, so that clients stop reading from it.
@@ -24,9 +23,9 @@ class MemberRegistry {
   explicit MemberRegistry(Members& members) : members_(members) {}
 
   // ---- REQUIRES: Members::lock() is held for the methods of this section.
-  // Admits a node to the cluster. Returns null if the node must wait, because the master has yet to
-  // read the block removals that the node missed. Also returns null if the node may have a cloned
-  // disk, in which case `reply` may give the reason.
+  // Admits a node to the cluster. Returns null if the master must first read the node's missed
+  // block removals from the state store. Also returns null if the node's disk may be a clone of
+  // another node's disk (see `reply`).
   Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
   // Stops clients from reading from nodes that have not reported for a while. The leader later
   // marks those nodes as absent.
@@ -39,9 +38,10 @@ class MemberRegistry {
   // Returns true if block removals can be deferred while this node is offline. That needs a master
   // with a state store, and a node of wire version 4 or later.
   bool can_be_owed(const Member& member) const;
-  // Removes the member, but keeps its record because it may return with its blocks.
+  // Removes the node from the table. Its persisted record stays, because the node may return with
+  // its blocks.
   void forget(const Member& member);
-  // Removes a member whose blocks cannot come back, and erases its record.
+  // Removes a node that cannot return with its old blocks, and erases its persisted record.
   void leave(const Member& member);
   const MemberRecords& member_records() const { return member_records_; }
 

@@ -69,7 +69,8 @@ std::vector<NodeNumber> Members::tick(Nanos now) {
   const Nanos gap = now - std::exchange(ticked_at_, now).value_or(now);
   std::vector<NodeNumber> struck_off;
   for (const auto& [number, member] : *table_) {
-    // A long gap between ticks means that the master was paused, so it is not counted as silence.
+    // A long gap between ticks means that the master itself was paused, so extend the node's
+    // timeout by that gap.
     if (gap > timing.master.tick_gap)
       member->reported_at = std::min(now, member->reported_at + gap);
     const Nanos silence = now - member->reported_at;

@@ -41,7 +41,8 @@ class Members {
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  // Adds a node. If `self.suspect` is set, the node is immediately treated as lost.
+  // Adds a node. If `self.suspect` is set, the node starts out as failed, without waiting for a
+  // timeout.
   Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
   // Updates the state of silent members, and returns the expired ones for the caller to remove.

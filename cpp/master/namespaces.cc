@@ -43,8 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (lives) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // The master drops its entry for an idle namespace. If the namespace is used again, nodes report
-  // its usage but do not resend its version, so recreate the entry here.
+  // Recreate the entry of an expired namespace that is in use again. Only the usage report reveals
+  // this, because nodes do not resend an unchanged namespace version.
   for (const wire::NamespaceUse& use : report.uses) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -102,7 +102,8 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // The new version is at least 2, because a node that has not reported yet may hold version 1.
+  // Clearing must raise the version to at least 2. Namespaces start at version 1, even those that
+  // no node has reported yet.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }

@@ -60,7 +60,8 @@ class Namespaces {
     // `changed` is the value that changes_ had when the version was last raised.
     uint64_t changed = 0;
     std::map<NodeNumber, uint32_t> nodes;
-    // `gone` lists the epochs of removed members that held blocks of this version.
+    // `gone` lists the epochs of the nodes that left the cluster while holding blocks of this
+    // namespace version.
     std::vector<uint64_t> gone{};
   };
   Space* find(const std::string& digest);

@@ -42,8 +42,8 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    // Nodes older than wire version 5 lose some fields when they relay statistics. Use their
-    // incomplete updates only if no newer node has relayed one recently.
+    // Prefer statistics relayed by nodes of wire version 5 or later, because older nodes drop some
+    // fields.
     if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;

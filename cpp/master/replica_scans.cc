@@ -10,11 +10,11 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts the node's next replica scan if one is due. A running scan is not interrupted, because
-// with frequent membership changes no scan would ever finish. The exception is the dry run of a
-// drain, which starts at once because an operator is waiting for it.
+// Starts the node's next replica scan if one is due. A running scan is allowed to finish, or else
+// frequent membership changes would restart it forever.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
+  // A drain's dry run interrupts the running scan, because an operator is waiting for the result.
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
     if (!settled) return;
     if (copies.scan.pass != Pass::kNone) copies.scan_due = 0;
@@ -25,12 +25,12 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   if (copies.scan.pass != Pass::kNone || now < copies.scan_due) return;
   Pass pass = copies.repair_due ? Pass::kRepair : Pass::kRecount;
   if (member.drains()) {
-    // Wait for the drain's pending copies before counting the remaining blocks. A master that has
-    // just started also waits for nodes to join that could receive the blocks.
+    // Wait for the drain's pending copies before counting the remaining blocks.
     if (!copies.queue.blocks.empty() || !copies.queue.failed.empty() || member.orders.keys_out > 0)
       return;
     const bool any = std::ranges::any_of(
         members_.table(), [](const auto& row) { return row.second->is_destination(); });
+    // If the master has just started, give destination nodes time to join.
     if (!any && copies.drain.since_join && !settled) return;
     copies.drain.progress.stage =
         any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;
@@ -46,9 +46,9 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   copies.repair_due = false;
 }
 
-// Returns the age beyond which a block is not worth copying, because every destination node would
-// evict it first. The node passed as `without` is not considered. Returns kNever if there is no
-// other node.
+// Returns the age of the oldest block that any destination node would keep. Older blocks are not
+// worth copying. The node passed as `without` is ignored, and the result is kNever if no other node
+// exists.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {

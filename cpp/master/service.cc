@@ -41,9 +41,8 @@ uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire
   return static_cast<uint32_t>(hits);
 }
 
-// Explains a cache miss. A caller with a tenant's token does not learn whether an unresponsive node
-// holds the key. The index does not store namespaces, so that answer could reveal another tenant's
-// block.
+// Explains a cache miss. Tenants are not told whether an unresponsive node holds the key, because
+// the master cannot check that the key belongs to the asking tenant.
 Outcome explain_at_master(Master& master, const wire::Explain& message,
                           const HitStats::Space& space, bool of_tenant, Nanos now) {
   HitStats& hit_stats = master.hit_stats;
@@ -67,8 +66,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a prefix match for a model with KV cache groups. Afterwards, `message` is rewritten to
-// hold the keys of the first group, which are the ones counted in the hit statistics.
+// Answers a prefix match for a model with KV cache groups. The hit statistics count only the first
+// group, so this leaves that group's keys in `message`.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -108,7 +107,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (!message.groups.empty()) find_writers(master, &message, &located);
   find_runs(master, message, &located);
   if (message.counted) {
-    // While the index is being filled, clients ask the nodes instead, so the match is not counted.
+    // Skip the hit statistics while the index is incomplete, because clients then query the nodes
+    // directly.
     if (located.settled || master.has_all_reports())
       located.hits = count_hit_stats(master, message, located, space, now);
     if (is_planned && message.head.size() + prompt.keys.size() <= kBatchBlocksMax) {
@@ -124,9 +124,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // Hide offline nodes only from clients of wire version 4 or later, which can defer a block
-    // removal for such nodes. An older client must still see them, so that its removal fails
-    // instead of silently leaving a replica behind.
+    // List offline nodes only for clients older than wire version 4. These clients cannot defer a
+    // block removal, so hiding a node would make them silently leave its replica behind.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);

@@ -14,12 +14,12 @@ namespace kvstore {
 
 struct ShardReplica {
   static constexpr uint32_t kNoIncarnation = UINT32_MAX;
-  // This id identifies the node that holds the replica, and the sync of that node's block list in
-  // which the replica was reported (see index.h).
+  // `incarnation` identifies the node that holds the replica. The node gets a new id whenever it
+  // resends its block list (see index.h).
   uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  // on_disk is not a bool, because ShardList reuses this memory for a heap pointer and sizes, so
-  // the byte can have any value.
+  // on_disk is not a bool, because ShardList may overlay this struct with heap metadata, whose
+  // bytes are not valid bool values.
   uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }
@@ -76,8 +76,8 @@ class ShardList {
   }
 
  private:
-  // A list that has moved to the heap is marked by this sentinel, which overlays the `incarnation`
-  // field of the second inline replica.
+  // This sentinel marks a list that has moved to the heap. It is stored in the second inline
+  // replica's `incarnation` field.
   static constexpr uint32_t kOnHeap = UINT32_MAX - 1;
   struct Heap {
     ShardReplica* replicas;

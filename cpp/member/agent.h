@@ -30,8 +30,8 @@ struct AgentOptions {
   // report.
   std::function<void()> on_reported{};
   std::string release{};
-  // This is the number of SSD folders whose file system is full. The code that runs the node
-  // updates it, and the Agent reports it to the masters.
+  // This counter holds the number of SSD folders whose file system is full. The Agent only reads
+  // it, to report it to the masters.
   std::shared_ptr<std::atomic<uint32_t>> disks_full = std::make_shared<std::atomic<uint32_t>>();
 };
 
@@ -67,9 +67,8 @@ class Agent {
     if (!restoration.is_reported()) return "it does not serve its restored blocks yet";
     return node.replication().draining() ? "draining" : "";
   }
-  // Prepares for shutdown, and returns whether any block may outlive this process. Blocks that an
-  // operator's drain has moved to other nodes are removed, so that a restart does not restore
-  // duplicates from the SSD.
+  // Prepares for shutdown, and returns true if a restart may restore any blocks. Blocks that a
+  // drain has moved to other nodes are deleted first, to avoid duplicates.
   // REQUIRES: no server uses the node.
   bool prepare_stop(Nanos now);
 

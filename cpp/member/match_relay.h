@@ -26,9 +26,8 @@ class MatchRelay {
       if (to != from) waiting_[to][from] = {shared, now};
     }
   }
-  // Returns the other masters' statistics that are queued for the master with index `to`. Old
-  // entries are dropped, because the master that sent them may have exited, or may have reconnected
-  // and now be the recipient itself.
+  // Returns the other masters' statistics that are queued for master number `to`. Expired entries
+  // are dropped, because their sender may have exited or reconnected under another number.
   std::vector<wire::MasterMatches> take(size_t to, Nanos now) {
     std::vector<wire::MasterMatches> all;
     const std::lock_guard lock(mutex_);

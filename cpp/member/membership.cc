@@ -26,9 +26,8 @@ class Membership::MasterLink {
   MasterLink& operator=(const MasterLink&) = delete;
 
   const std::string& name() const { return name_; }
-  // Asks the thread to stop, without waiting for it. Unless the argument is nullopt, the thread
-  // sends a final report that says whether the node stays in the cluster. Only the first call has
-  // an effect.
+  // Asks the thread to stop, without waiting. If `stays` has a value, a final report tells the
+  // master whether the node remains in the cluster. Repeated calls do nothing.
   void end(std::optional<bool> stays) {
     if (stopping_.exchange(true)) return;
     stays_ = stays;

@@ -1,10 +1,9 @@
-// MembershipLease is a lease that the masters renew with each reply to a node. While it is valid,
-// the node knows that it still belongs to the cluster, and therefore that no client has overwritten
-// a block without notifying it (values/upsert_counter.h).
+// MembershipLease proves that a node still belongs to the cluster. The masters renew it with each
+// reply. While it is valid, the node is notified of every block that a client overwrites
+// (values/upsert_counter.h).
 //
-// A reply from a single master renews the lease if that master's state is up to date. A master that
-// has lost contact with etcd may be on the same side of a network partition as this node, so its
-// reply counts only if all other masters reply too.
+// Normally, one master's reply renews the lease. A master that cannot reach etcd may not know that
+// the node was removed, so its reply counts only if all other masters also reply.
 // All methods are thread-safe.
 #pragma once
 

@@ -49,12 +49,13 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
       order.source = source->text();
   }
   const std::lock_guard lock(mutex_);
-  // A master of wire version 1 orders no copies, so it is never treated as the leader.
+  // Never treat a master of wire version 1 as the leader, because it cannot schedule block copies.
   reported.leads = reported.leads && version >= 2;
   terms_[master] = reported.term;
   if (leader_ && term_ < reported.term) follow(std::nullopt, 0);
   const bool leads = reported.leads && reported.term == std::ranges::max(terms_);
-  // Masters without etcd all claim to lead in term 0, so the node stays with the first to reply.
+  // Without etcd, every master claims to be the leader. The node then follows the first one that
+  // replies.
   if (leads && !leader_) follow(master, reported.term);
   if (leads && leader_ == master) {
     ReplicationState& state = node_.replication();
@@ -96,8 +97,8 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.drains_all = drain.scope == Replicas::Scope::kAll;
   delta.hot_room_bytes = pulls_.hot_room_bytes();
   const std::lock_guard lock(mutex_);
-  // Report block accesses to the leading master, or to a standby if there is no leader. Either one
-  // forwards them to the other nodes that hold the same blocks.
+  // Report block accesses to the leader, or to any master if there is no leader. The master
+  // forwards the accesses to the other nodes that hold the same blocks.
   if (node_.blocks().uses.is_on() && leader_.value_or(master) == master) {
     node_.blocks().uses.take(std::min(node_.load(now).eviction_age, instructions_.eviction_age_min),
                              now, &delta);

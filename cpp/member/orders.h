@@ -2,9 +2,9 @@
 // scans, reports block accesses, and queues the leader's copy orders.
 //
 // Terms fence off a deposed leader:
-//   1. The node follows master A, which leads in term 4.
+//   1. The node follows master A, the leader of term 4.
 //   2. Master B replies with term 5, so the node drops A's scan and queued orders.
-//   3. A still claims to lead. The node refuses its orders, except copies that clients requested.
+//   3. A still claims to be the leader. The node accepts only client-requested copies from A.
 //
 // All methods are thread-safe. A master is identified by its Reporter's index, which is below
 // kMastersMax. The class uses no clock or socket: callers pass `now`.
@@ -37,8 +37,9 @@ class Orders {
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
   bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
-  bool busy(size_t master) const;     // Returns true if `master` leads and wants frequent reports.
-  // Returns true if `master` leads and wants the next batch of its replica scan immediately.
+  // Returns true if `master` is the leader and has asked for frequent reports.
+  bool busy(size_t master) const;
+  // Returns true if `master` is the leader and is waiting for the next batch of a replica scan.
   bool offering(size_t master) const;
   // Returns how many under-replicated blocks the leader has counted at this node.
   uint64_t under_replicated_blocks() const;
@@ -46,8 +47,8 @@ class Orders {
   // Lists the node's blocks if a new replica scan needs them. This is slow on a large node.
   void list_blocks(Nanos now);
 
-  // Returns the progress of the drain at shutdown, and whether to keep waiting. Waiting is useful
-  // while a leader runs the drain, or while one may still be elected.
+  // Returns the drain's progress, and whether shutdown should keep waiting for it. A drain needs a
+  // leader, so waiting ends if there is none and no election is expected.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:
@@ -64,13 +65,13 @@ class Orders {
   std::array<uint64_t, kMastersMax> terms_{};  // terms_ has the latest term from each master.
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // This counts the changes of leader. Two leaders may use the same id for a copy order or replica
-  // scan, so the id alone is ambiguous.
+  // This counts the changes of leader. It distinguishes copy orders and replica scans that have the
+  // same id but came from different leaders.
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
-  // The leader's latest instructions are kept here, without their orders.
+  // instructions_ holds the leader's latest instructions, except for the copy orders.
   wire::CopyInstructions instructions_;
-  // The leading master supplies this count. While there is no leader, the last value is kept.
+  // This is the last count received from the leader. It is kept while there is no leader.
   uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;
 };

@@ -24,8 +24,8 @@ class PayloadReceiver {
   PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
       : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
-  // Queues a memory range to receive into. Blocks are checksummed in parts: if this range completes
-  // a part, pass that part's index as `part`.
+  // Queues a memory range to receive into. If the range ends one of the block's checksummed parts,
+  // `part` is the index of that part.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
     while (!memory.empty() && ok_) {
       const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
@@ -80,8 +80,8 @@ class PayloadReceiver {
   bool ok_ = true;
 };
 
-// Returns the RDMA reads that copy the remote ranges in `extents` into the local buffers in
-// `pieces`. The bytes used are removed from the front of `extents`.
+// Returns the RDMA reads that fill the local buffers (`pieces`) from the remote ranges (`extents`).
+// Consumed ranges are removed from `extents`.
 // REQUIRES: `extents` has at least as many bytes as `pieces`.
 std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<Extent>* extents) {
   std::vector<RemoteMemory::Piece> reads;
@@ -96,9 +96,8 @@ std::vector<RemoteMemory::Piece> take_reads(std::span<iovec> pieces, std::deque<
   return reads;
 }
 
-// Chooses the local NIC for connecting to the source node, by the same rules that clients use.
-// After all of that node's addresses have failed once, the kernel's routing chooses the NIC
-// instead.
+// Chooses the local NIC for connecting to the source node. Once every address of that node has
+// failed, the choice is left to the kernel's routing.
 Via via_for(const Pulls::Pull& pull) {
   if (pull.failovers >= pull.order.paths.size()) return {};
   std::vector<Address> addresses;
@@ -172,7 +171,8 @@ void Puller::run(Pulls::Pull pull) {
       link->say(ping, {monotonic_now() + timing.copies.pull, &ending_});
     if (!whole) end = Pulls::End::kRdmaFailed;
   } else if (!whole) {
-    // Fail over only for network faults. An unresponsive source would time out on every path.
+    // Try another network path only after a network fault. If the source node itself hangs, every
+    // path would time out.
     const bool path_failed =
         link ? link->has_stalled() : pull.asked_at - began < timing.copies.pull;
     end = path_failed ? Pulls::End::kPathFailed : Pulls::End::kSourceFailed;

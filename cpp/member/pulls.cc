@@ -96,13 +96,14 @@ bool Pulls::is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payl
   return bytes == payload_bytes;
 }
 
-// If there is no space for the block, the copy waits only if space is about to appear: the pool's
-// pages are still being faulted in, or SSD writes are backlogged. The copy order fails if that wait
-// times out. A full node may also skip a block as too old to keep, which is not a failure.
+// Reserves space for a copied block. If the pool is full and the block is too old to displace
+// another, the block is skipped without an error.
 Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now) {
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
     return {};
+  // Waiting for space helps only while the pool's pages are being faulted in or SSD writes are
+  // backlogged.
   const auto room_comes = [&] { return node_.populating() || node_.blocks().tier_index.behind(); };
   const bool later = room_comes();
   if (auto taken = node_.blocks().replicas.reserve(block, pull.asked_at)) {
@@ -126,9 +127,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that the key was removed recently and still has a tombstone. Count that as a
-  // failure, so that the master retries later. A drain skips the block instead, because it cannot
-  // wait for the tombstone to expire.
+  // kMiss means that the key has a tombstone, so fail the copy and let the master retry. A drain
+  // cannot wait for the tombstone to expire, so it skips the block.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;

@@ -34,7 +34,7 @@ class Pulls {
     wire::OrderDone done;
     size_t failovers = 0;  // The count of failovers is reset by each successful pull.
     uint64_t generation = 0;
-    std::string address{};  // The request goes to this address of the source.
+    std::string address{};  // `address` is the source node's address for this request.
     uint64_t bytes_max = 0, room_bytes = 0;
     Nanos asked_at = 0;
     bool lost_blocks = false;  // The flag is set if some blocks failed, but a retry may succeed.
@@ -61,8 +61,7 @@ class Pulls {
   // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  // forget() increments this counter, so that end() can recognise and ignore a copy that started
-  // before the forget() call.
+  // This counter lets end() ignore the result of a copy that forget() has cancelled.
   uint64_t generation_ = 0;
   // This counter selects one of a source's addresses, and advances with each failover.
   size_t path_turn_ = random_id().low >> 1;

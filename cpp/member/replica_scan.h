@@ -32,8 +32,8 @@ class ReplicaScan {
     }
     delta->scan_ends = next_ == offers_.size();
   }
-  // `flags` has one entry per block of the batch that was last sent to the master. Returns the keys
-  // of the blocks whose entry is nonzero.
+  // Returns the keys in the last batch whose entry in `flags` is nonzero. `flags` has one entry per
+  // block of that batch.
   std::vector<BlockKey> pick_offered(std::span<const uint8_t> flags) const {
     std::vector<BlockKey> keys;
     for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {

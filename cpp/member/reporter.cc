@@ -111,12 +111,13 @@ std::string Reporter::on_joined(const wire::Joined& joined, Nanos now) {
   return "";
 }
 
-// After a working connection is lost, each other address of the master is tried once without delay.
+// If an established connection breaks, the node immediately tries each of the master's other
+// addresses.
 Nanos Reporter::on_lost(const std::string& error, Nanos now) {
   if (std::exchange(connection_, {}).number != 0) {
     node_.report_rounds().lose(index_);
-    // Puts wait until the connected masters have acknowledged their blocks. Wake them, because this
-    // master may have been the last one that they were waiting for.
+    // Wake the puts that are waiting for this master's acknowledgement, which will no longer
+    // arrive.
     agent_.options.on_reported();
     node_.blocks().change_log.resync(index_);
   }
@@ -169,13 +170,13 @@ Nanos Reporter::pause() const {
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
-  // The master must learn of a copied block before it learns that the copy order is done. So
-  // collect the finished orders before collecting the changed blocks, but send the orders last.
+  // Collect the finished copy orders before the block changes, so that the changes include every
+  // copied block. The master must receive those blocks before it sees an order as finished.
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // After a restart, keep the `restoring` flag set for one more round of reports. The master then
-  // knows all restored blocks by the time it sees the flag cleared.
+  // Keep reporting `restoring` for one round after the restore ends, so that the master has
+  // received all restored blocks when the flag turns false.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -230,7 +231,7 @@ bool Reporter::is_report_due(Nanos now) const {
          has_uses || node_.stale_mark().is_pending();
 }
 
-// Only the leader gets the prompts that the standbys have matched.
+// Returns the prompts to relay from the standby masters. Only the leader receives them.
 std::vector<wire::Prompt> Reporter::take_prompts() {
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -285,17 +286,16 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // A DRAM pool that survives restarts is reported as if it were an empty disk. That way, even
-    // old clients know that the node's blocks can come back after a restart.
+    // Report a persistent DRAM pool as an empty disk. Old clients assume that only a node with a
+    // disk can keep blocks across a restart.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// Returns true if the node must report its usage now. That is the case if a pin request needs fresh
-// cluster-wide totals for its quota check, or if puts have filled 1/kBurstShare of the pool since
-// the last usage report.
+// Returns true if the node must report its memory usage now: either a pin request needs it for a
+// quota check, or a burst of puts has made the last report stale.
 bool Reporter::uses_are_urgent() {
   const uint64_t wanted = node_.report_rounds().uses_wanted();
   const uint64_t committed =

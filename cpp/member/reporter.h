@@ -42,9 +42,8 @@ class Reporter {
 
   // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
   Nanos on_lost(const std::string& error, Nanos now);
-  // Returns the report to send at shutdown. Pass true for `stays` if a restart may bring the node's
-  // blocks back. The master then keeps the node in the cluster, although lookups no longer find its
-  // blocks.
+  // Returns the report to send at shutdown. Pass true for `stays` if the node may restart with its
+  // blocks, so that the master keeps it as an offline member.
   wire::Report last_report(bool stays, Nanos now);
 
  private:
@@ -54,7 +53,7 @@ class Reporter {
     uint16_t version = 0;
     std::optional<uint64_t> round;
     std::deque<wire::Report> unsent;  // These reports remain to be sent in the current round.
-    // If set, the node is resending its full block list, and more reports follow the queued ones.
+    // `resyncs` is true while the node has more of its full block list to resend.
     bool resyncs = false;
     wire::CopyDelta delta;  // This replication status is sent with the last of the queued reports.
     Nanos asked_at = 0;

@@ -30,8 +30,8 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // An unpin has no effect on persistent pins that are not restored yet. Save it, so that it can
-    // be applied again after the restore.
+    // If the node is still restoring its persistent pins, save the unpin request and apply it again
+    // afterwards.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -98,9 +98,8 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
-// A master makes a node drop its blocks if the node sends a membership id but the master has no
-// record of the node. Omit the id if any master has confirmed the node recently, because a master
-// without the record is then merely out of date.
+// Sends the membership id only if no master has confirmed this node recently. Otherwise a lagging
+// master could mistake the node for an expired member, and make it drop its blocks.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;

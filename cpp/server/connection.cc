@@ -20,8 +20,8 @@ constexpr uint64_t kSinkBytes = uint64_t{1} << 20;
 constexpr uint64_t kFlushBytes = uint64_t{4} << 20;
 // A connection yields to the others in its loop after moving this many bytes.
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;
-// Each message counts as this many extra bytes towards kTurnBytes, so that a connection with many
-// small messages also yields to the others.
+// Each message is charged this many extra bytes against kTurnBytes, so that a flood of small
+// messages cannot starve other connections.
 constexpr uint64_t kMessageTurn = uint64_t{64} << 10;
 constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
@@ -29,8 +29,8 @@ constexpr size_t kLoansMax = 16;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 
-// Returns true for the requests that a tenant's token may make, which stay within the session's
-// namespace. A new request type is refused for tenants until it is listed here.
+// Returns true if a client with a tenant's token may send this request type. List only requests
+// that cannot reach beyond the session's namespace.
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
@@ -57,17 +57,16 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // If the client hung up, it missed the last reply, so release the leases granted in that reply.
-  // Keep them if the server is the one closing the connection, because the client may then still be
-  // reading the leased blocks.
+  // Release the leases in a reply that the client never received. Skip this if the server is
+  // closing the connection, because the client may have the reply and be reading the blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool was_over = over();
-  // Do not report the connection as ended while an RDMA transfer is still writing the client's data
-  // into the pool. A client that fails over would resend the data, and race with that transfer.
+  // Mark the connection as ended only after its RDMA transfer has finished. Otherwise the client
+  // could retry the put on another connection while the transfer still writes to the pool.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -81,9 +80,9 @@ Connection::~Connection() {
 }
 
 // Logs that a client hung up during the handshake. For clients older than wire version 3, a hang-up
-// is the only sign of a wrong token. On a Unix socket it is harmless: clients try each node's
-// socket path on their own host, and hang up if a different node answers.
+// is the only sign of a wrong token.
 void Connection::log_unfinished_handshake() {
+  // Hang-ups are normal on a Unix socket, which clients probe to find out whether a node is local.
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
     parts_.log_event("info", "connection closed", named("the client hung up during the handshake"));
@@ -208,8 +207,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // New input normally proves that the client received the last reply. That does not hold for a
-  // client that can fail over, which may send a Ping while it is still waiting.
+  // A new message proves that the client received the last reply. The exception is a client with
+  // failover, which sends Pings while it waits for a reply.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -351,9 +350,7 @@ void Connection::handle_hello(std::span<const uint8_t> body) {
   };
 }
 
-// Builds the Challenge, in which the server proves that it knows the token. A proof for the
-// tenant's last revoked token is included too. Otherwise a client with that token would abort the
-// handshake, and never learn that its token was revoked.
+// Builds the Challenge, in which the server proves that it knows the token.
 Reply Connection::challenge() {
   credentials_seen_ = parts_.credentials.changes();
   secrets_ = parts_.credentials.accepted(hello_.tenant);
@@ -363,6 +360,8 @@ Reply Connection::challenge() {
   };
   challenge_.proof = prove(secrets_.front());
   if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
+  // Add a proof for the revoked token, so that a client that still uses it continues the handshake
+  // and learns why it is refused.
   if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
   return reply_with(challenge_);
@@ -431,7 +430,7 @@ void Connection::welcome(PeerProcess process, bool maps_memory) {
       parts_.log_event("info", entered.taken_over ? "session taken over" : "session opened",
                        std::move(fields));
     if (maps_memory && !entered.taken_over) parts_.watch(peer_);
-    parts_.sweep();  // Close the connections of any old session that this one has replaced.
+    parts_.sweep();  // If the new session replaced an old one, close the old session's connections.
   }
   peer_->connections.fetch_add(1);
   peer_->trails.opened(id_);

@@ -140,7 +140,8 @@ class Connection {
   // During the handshake, secrets_ holds all valid tokens. Afterwards it holds only the token with
   // which the client authenticated.
   std::vector<std::string> secrets_;
-  // The tenant's last revoked token is kept during the handshake, to explain a refusal.
+  // This is the tenant's last revoked token. It lets the handshake tell a client that its token was
+  // revoked.
   std::string revoked_secret_;
   // credentials_seen_ is the value of Credentials::changes() when secrets_ was last validated.
   uint64_t credentials_seen_ = 0;
@@ -152,13 +153,12 @@ class Connection {
   Nanos now_ = 0;         // now_ is the time at which the current advance() began.
   bool stopping_ = false;
   bool control_ = false;
-  uint16_t version_ = 1;  // The Hello message negotiates this wire version.
+  uint16_t version_ = 1;  // version_ is the wire version negotiated in the handshake.
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
-  // This flag is set if the client can fail over to another network path. That is the case if the
-  // server has several addresses, or if the client has several NICs, which it signals with an
-  // initial Ping.
+  // may_fail_over_ is true if the client has another network path to this server, because either
+  // side has several addresses or NICs.
   bool may_fail_over_ = !parts_.paths.empty();
   PathCounters* path_ = nullptr;  // path_ is null until a Ping identifies the connection's path.
   // last_ records the last request served. After a failover, the client uses it to learn whether
@@ -178,14 +178,13 @@ class Connection {
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // This pointer is valid while a worker thread reads a put's data by RDMA. If the connection
-  // closes meanwhile, ~Connection() stores its cleanup here, so that the cleanup runs after the
-  // read.
+  // fetching_ is valid while a worker thread reads a put's data by RDMA. The destructor uses it to
+  // postpone its cleanup until that read has finished.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
-  // This callback undoes the last reply's leases if the client turns out to have missed that reply.
+  // This callback releases the leases granted in the last reply if the client never received it.
   std::function<void()> unheard_;
-  // A Loan keeps the slots of a sent reply from being reused until the client confirms receipt.
+  // A Loan keeps the memory of a sent payload from being reused until the client confirms receipt.
   struct Loan {
     uint64_t request;
     Nanos deadline;

@@ -16,9 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// The pool is registered for RDMA in equal pieces, and this returns their size. A piece is a
-// sixteenth of the pool or 1 GiB, whichever is smaller. It is enlarged if there would be more than
-// wire::kPiecesMax pieces.
+// Returns the size of each RDMA memory region of the pool: min(pool size / 16, 1 GiB). Huge pools
+// get larger regions, so that there are at most wire::kPiecesMax.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -90,8 +89,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // Adds one NIC's RDMA remote keys to the reply. For an older client, which needs a single key for
-  // the whole pool, it also returns that key.
+  // Adds one NIC's RDMA remote keys to the reply. Returns the key for the whole pool if the client
+  // needs a single key, and otherwise an empty string.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });

@@ -1,13 +1,14 @@
 // Exposure registers a node's pool with each NIC in the background, so that UCX clients can read
 // the pool by RDMA.
 //
-// The pool is registered for RDMA in pieces, because some NICs refuse regions above 2 GiB, and
-// because registering blocks all other calls into the NIC's library. Clients older than wire
-// version 4 need a single remote key, so when one connects, the pool is registered again as one
-// region.
+// The pool is registered as several RDMA regions, because some NICs refuse regions above 2 GiB, and
+// a long registration stalls other calls into the NIC's library.
 //
-// All methods are thread-safe and non-blocking, because each RDMA memory registration runs on its
-// own thread. An Exposure owns the registered regions. Connections to its UCX ports are not
+// Clients older than wire version 4 need a single remote key. When one connects, the whole pool is
+// additionally registered as one region.
+//
+// All methods are thread-safe. None blocks, because RDMA memory registration runs on background
+// threads. An Exposure owns the registered regions. Connections to its UCX ports are not
 // authenticated.
 #pragma once
 
@@ -66,9 +67,8 @@ class Exposure {
   std::atomic<bool> ending_{false};
   std::mutex mutex_;
   // mutex_ guards the fields below.
-  // general_ is a UCX context that is not bound to one NIC. It serves clients of release 0.2 and
-  // clients without an RDMA NIC. Using it means registering the pool once more, so a node with RDMA
-  // NICs opens it only on demand.
+  // general_ is the UCX context for clients of release 0.2 and clients without an RDMA NIC. A node
+  // with RDMA NICs opens it lazily, because each context must register the whole pool.
   std::shared_future<Opened> general_;
   std::vector<Port> ports_;  // ports_ has one entry per NIC, plus a last one for general_.
 };

@@ -30,17 +30,16 @@ class Trails {
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  // A client that fails over asks the server to close (sever) its old connection. If that is
-  // pending for `connection`, returns the id of the last request whose reply reached the client.
-  // Otherwise returns nullopt.
+  // Returns nullopt unless the client has abandoned this connection in a failover. In that case,
+  // returns the id of the last request for which the client received a reply.
   std::optional<uint64_t> severed(uint64_t connection) const;
   // Returns the last request served on a closed connection, or nullopt while it is still open.
   std::optional<wire::Severed> outcome(uint64_t connection) const;
 
  private:
   mutable std::mutex mutex_;
-  // mutex_ guards the fields below.
-  // open_ maps each open connection to the value that severed() returns.
+  // mutex_ guards the fields below. open_ has one entry per open connection; see severed() for its
+  // value.
   std::map<uint64_t, std::optional<uint64_t>> open_;
   size_t kept_bytes_ = 0;
   // Only the most recently closed connections are remembered.

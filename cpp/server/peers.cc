@@ -11,8 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// A tenant may open a limited number of namespaces per day. A lifetime limit is not needed, because
-// idle namespaces expire and leave little state behind.
+// A tenant's limit on new namespaces resets after this period. Resetting is safe, because idle
+// namespaces expire and free most of their state.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
@@ -58,9 +58,8 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
     const std::shared_ptr<Peer> known = at->second;
     const bool same =
         known->id == hello.session && known->digest == digest && known->tenant == hello.tenant;
-    // The secret session id identifies the client. Only the original process may resume a
-    // shared-memory session, because the server frees the session's pool memory when that process
-    // dies.
+    // Only the original process may resume a shared-memory session, because the server frees the
+    // session's pool memory when that process dies.
     if (same && known->maps_memory && maps_memory && known->process.is(process) &&
         !dead(known->process)) {
       known->control = connection;
@@ -68,7 +67,7 @@ Peers::Entered Peers::enter(const wire::Hello& hello, PeerProcess process, bool 
       entered.taken_over = true;
       return entered;
     }
-    // The client has reconnected, so its old control connection must be half-open.
+    // The client has reconnected, so its old connection is dead. End the old session.
     if (same && !known->maps_memory) end(*known);
   }
   if (!may_name(hello, digest)) {
@@ -118,8 +117,8 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
     peer.control = 0;
     peer.service->lost();
   }
-  // Check whether the session can end, even if this was only a data connection. The client may have
-  // used it to release its last lease after the control connection was lost.
+  // Check after every closed connection whether the session can end. A session can outlive its
+  // control connection, and release its last lease over a data connection.
   if (peer.over.load() || peer.control != 0) return false;
   if (peer.maps_memory && !dead(peer.process) && !peer.service->end_if_idle()) return false;
   end(peer);

@@ -38,11 +38,12 @@ struct Peer {
   const Id id;  // The session id is a secret shared with the client.
   const std::string digest;
   const std::unique_ptr<Service> service;
-  // This flag is set if the client maps the pool as shared memory. The client must request that
-  // over a Unix socket, and the server must be able to identify its process.
+  // maps_memory is true if the client maps the pool as shared memory. That requires a Unix socket,
+  // through which the server identifies the client's process.
   const bool maps_memory;
-  std::string tenant;   // The tenant comes from the token, and is constant after Peers::enter().
-  PeerProcess process;  // Peers::enter() sets the process once, for a client that maps the pool.
+  std::string tenant;  // The tenant comes from the token, and is constant after Peers::enter().
+  // `process` identifies a shared-memory client. It is constant after Peers::enter().
+  PeerProcess process;
   wire::ListedSession listed;  // This description is constant after Peers::enter().
   Nanos opened = 0;            // The opening time is constant after Peers::enter().
   // `control` is the control connection's id, or zero if it was lost. Peers::mutex_ guards it.
@@ -84,16 +85,16 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // This struct tracks the distinct namespaces and checksum granularities (part sizes) that one
-  // tenant has used. Both are limited per tenant, because the server's tables for them are finite
-  // and their entries are never fully freed.
+  // Names tracks the namespaces and checksum part sizes that one tenant has used. Their number is
+  // limited, so that one tenant cannot fill the server's fixed-size tables.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
     Nanos since = 0;  // `since` is the start of the day-long period that `digests` covers.
   };
-  // Returns false if the namespace or the `part_bytes` value in `hello` would exceed the tenant's
-  // limit on distinct values. Otherwise records both. REQUIRES: mutex_ is held.
+  // Records the client's namespace and checksum part size. Returns false instead if the tenant has
+  // already used too many different ones.
+  // REQUIRES: mutex_ is held.
   bool may_name(const wire::Hello& hello, const std::string& digest);
 
   const OpenService open_;

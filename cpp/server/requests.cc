@@ -18,15 +18,15 @@
 namespace kvstore {
 namespace {
 
-// Zero-copy sends need pieces of at least this size. For smaller ones, copying is faster than
-// taking references to their pages.
+// Buffers smaller than this are copied into the socket, because that is faster than a zero-copy
+// send.
 constexpr uint64_t kLentPieceBytesMin = uint64_t{64} << 10;
 constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Returns true if the blocks' checksums fit in one reply. Even a small pool needs this check,
-// because a request may list the same key many times.
+// Returns true if the blocks' checksums fit in one reply. The pool's size does not bound their
+// number, because a request may repeat a key.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -68,7 +68,8 @@ Reply leased(const RequestContext& context, const LeaseBatch& leases) {
     block.parts.assign(item->parts.begin(), item->parts.end());
   }
   Reply reply = reply_with(message);
-  // A client that never receives this reply cannot release the leases, so the server does it.
+  // Release the leases if the client never receives this reply, since the client then cannot
+  // release them.
   reply.unheard = [context, id = leases.id] {
     if (const auto unknown = context.store->session().leases(id)) context.store->release(*unknown);
   };
@@ -133,9 +134,9 @@ void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const ui
   }
 }
 
-// Builds a reply that carries room.size() leased blocks, starting at index `first_item`. Only the
-// given byte range of each block is sent. The `done` callback runs once the reply no longer needs
-// the blocks' memory.
+// Builds a reply with the given byte range of each leased block. It covers room.size() blocks,
+// starting at index `first_item`. The `done` callback runs once the reply no longer needs the
+// blocks' memory.
 Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
                 const std::vector<uint64_t>& room, ByteRange range, bool confirms,
                 std::function<void()> done) {
@@ -331,9 +332,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   if (message.owner != 0) context.store->session().set_pin_owner(message.owner);
   const auto operation = static_cast<KeyOperation>(message.operation);
   const bool unpins = operation == KeyOperation::kUnpin || operation == KeyOperation::kUnkeep;
-  // If the tenant has a quota on pinned bytes, sync its usage with the master before and after the
-  // operation. When the client goes on to pin blocks at another node, the pins made here then
-  // already count.
+  // The quota on pinned bytes is cluster-wide. Sync the tenant's usage with the master before and
+  // after pinning, so that each node's quota check sees the pins at other nodes.
   const Tenant* const tenant = context.store->session().space().tenant.load();
   const bool pins_in_quota =
       tenant != nullptr && tenant->pinned.has_quota() &&
@@ -342,8 +342,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // An unpin is not durable while the node is still restoring its persistent pins. Clients older
-    // than wire version 4 do not understand that result, so they are always sent success.
+    // Tell the client if its unpin may be undone, because the node is still restoring persistent
+    // pins. Clients older than wire version 4 cannot handle that answer.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -501,8 +501,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // If the pool can survive a restart, each client gets its own file descriptor for it. A file lock
-  // on that descriptor shows the next node process whether the client still maps the pool.
+  // data_ is this client's own file descriptor for a persistent pool. After a node restart, a file
+  // lock on it shows whether the client still maps the pool.
   Descriptor data_;
 };
 
@@ -561,9 +561,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type])
     return refused("this message type is not a request to a node");
-  // Use LRU eviction for clients older than wire version 3. Other policies may evict a new block
-  // early, and these clients cannot flag the blocks that must stay, such as those handed from
-  // prefill to decode.
+  // Use LRU eviction for clients older than wire version 3. These clients cannot mark blocks for a
+  // prefill-to-decode handoff, so another policy might evict them before decode reads them.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

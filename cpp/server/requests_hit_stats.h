@@ -10,8 +10,8 @@ namespace kvstore {
 class HitStatsRequests {
  public:
   using Read = std::function<wire::HitStatsReply()>;
-  // `tenant` comes from the session's token. Recorded traces need no filtering by tenant, because
-  // the Connection class does not let tenants record traces at all.
+  // `tenant` is the tenant of the session's token. It does not filter traces, because tenants are
+  // not allowed to record any.
   HitStatsRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {
@@ -28,8 +28,8 @@ class HitStatsRequests {
     if (tenant_.empty()) return answer_with(answer);
     std::erase_if(answer.spaces, [&](const auto& space) { return space.label.tenant != tenant_; });
     answer.curve = {};
-    // A master records these two miss causes without a namespace, so they could reveal that another
-    // tenant stored a key. Report them to a tenant as kNotStored.
+    // Report these two miss causes to a tenant as kNotStored. They are not tracked per namespace,
+    // so they could reveal that another tenant stored a key.
     for (wire::SpaceHitStats& space : answer.spaces) {
       for (const Cause cause : {Cause::kNodeAway, Cause::kOlderNode})
         space.missed[0] += std::exchange(space.missed[static_cast<size_t>(cause)], 0);

@@ -22,8 +22,8 @@ bool lengths_fit(const std::vector<uint64_t>& lengths, uint64_t pool_bytes) {
   });
 }
 
-// Returns true if the blocks' checksums fit in one Commit message. There is one checksum per
-// `part_bytes`, so this also keeps a tiny `part_bytes` from exhausting the node's memory.
+// Returns true if the blocks' checksums fit in one Commit message. Without this limit, a tiny
+// `part_bytes` could fill the node's memory with checksums.
 bool parts_fit(const std::vector<uint64_t>& lengths, uint64_t part_bytes) {
   uint64_t parts = 0;
   for (const uint64_t length : lengths) parts += (length - 1) / part_bytes + 1;
@@ -81,7 +81,8 @@ Reply granted(const RequestContext& context, const GrantBatch& grants, bool more
   return reply_with(message);
 }
 
-// Replies once every block has a slot, or waiting cannot free more space, or `wait_ns` has passed.
+// Waits up to `wait_ns` for every block to get a slot, and then replies. It replies early if no
+// more space can be freed.
 Outcome granted_in_time(const RequestContext& context, const std::shared_ptr<GrantBatch>& grants,
                         bool chain, int64_t wait_ns, Nanos now, bool unwritten = false) {
   if (!grants->lacks_room() || wait_ns <= 0) return answer(granted(context, *grants, true));
@@ -192,9 +193,9 @@ Outcome serve_write(const RequestContext& context, const wire::Write& message,
 
 namespace {
 
-// Verifies the received data against the client's checksums. If the client wrote through shared
-// memory, its checksums are accepted unchecked. Returns the indices of the blocks whose checksum is
-// wrong or missing. Those blocks are not committed.
+// Returns the indices of the blocks whose checksum is wrong or missing. Those blocks are not
+// committed. Checksums from a shared-memory client are trusted, because its data does not pass
+// through the server.
 std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_memory,
                                      const std::vector<Checksums>& parts) {
   std::vector<size_t> damaged;
@@ -213,8 +214,8 @@ std::vector<size_t> settle_checksums(GrantBatch& grants, size_t end, bool maps_m
   return damaged;
 }
 
-// Delays a put's reply until the masters have acknowledged its blocks, so that any later match
-// finds them. After a master times out, puts stop waiting for it until it responds again.
+// Delays a put's reply until the masters have indexed the new blocks, so that any later prefix
+// match finds them. A master that times out is skipped until it responds again.
 Outcome once_reported(const RequestContext& context, wire::PutDone message) {
   ReportRounds& rounds = context.store->node().report_rounds();
   const bool any = std::ranges::any_of(message.statuses, [](Status status) {
@@ -229,8 +230,7 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // Recompute the node's load figures. They depend on the eviction hints, and the master may have
-    // sent new hints during the wait.
+    // Recompute the node's load, which new eviction hints may have changed during the wait.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };

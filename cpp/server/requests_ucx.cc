@@ -118,7 +118,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    // Finish the write, but discard the reply that full() returns, because it lacks the checksums.
+    // Finish the write. Send `fetched` instead of the reply from full(), because the client needs
+    // the checksums.
     sink->full();
     return answer_with(fetched);
   });

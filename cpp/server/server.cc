@@ -21,12 +21,14 @@ constexpr uint64_t kFirstConnection = uint64_t{1} << 32;
 
 }  // namespace
 
-// An I/O thread sends about 3 GB/s over TCP. On large hosts, I/O threads get at most half of the
-// CPUs, which leaves the rest to the inference engines. Each SSD gets several worker threads: it
-// delivers 7 to 14 GB/s, but one worker reads only about 3 GB/s and waits half of the time.
+// Returns the default numbers of I/O threads and worker threads.
 ServerThreads default_threads(unsigned cpus, size_t disks) {
+  // An I/O thread sends about 3 GB/s over TCP. On large hosts, leave at least half of the CPUs to
+  // the inference engines.
   const size_t io =
       std::min<size_t>(cpus, std::clamp<size_t>(cpus / 2, kIoThreadsFew, kIoThreadsMax));
+  // Each SSD needs several workers. It delivers 7 to 14 GB/s, while a worker reads about 3 GB/s and
+  // uses half a CPU.
   const size_t slow = std::clamp(std::min(kSlowThreadsPerDisk * disks, size_t{2} * cpus),
                                  kSlowThreadsMin, kSlowThreadsMax);
   return {static_cast<unsigned>(io), static_cast<unsigned>(slow)};

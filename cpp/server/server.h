@@ -32,8 +32,8 @@ ServerThreads default_threads(unsigned cpus, size_t disks);
 
 struct ServerOptions {
   std::vector<Address> listen;
-  // A node advertises these addresses to its clients. If the list is empty, the node advertises
-  // those of its listen addresses that belong to a specific NIC. A master passes nullopt.
+  // `advertise` lists the addresses that a node gives to its clients. If it is empty, the node uses
+  // the listen addresses that are bound to a specific NIC. A master passes nullopt.
   std::optional<std::vector<Address>> advertise;
   std::vector<std::string> nics;  // Clients read by RDMA through these NICs.
   Token token;

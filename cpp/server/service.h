@@ -31,9 +31,8 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // This callback runs if the client missed the reply. It is set only on replies that a client
-  // always follows with another message, so a hang-up without such a message means that the reply
-  // was lost.
+  // This callback runs if the client hangs up without sending another message, which means that the
+  // reply was lost. Set it only on replies that require a follow-up message from the client.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.
@@ -60,8 +59,8 @@ Reply reply_with(const Message& message) {
 
 struct Outcome;
 
-// A Sink lists the memory ranges that receive a request's payload. Each range belongs to one part
-// of a block, whose checksum is computed while the bytes are still in the CPU cache.
+// A Sink lists the memory ranges that receive a request's payload. Each range is checksummed on
+// arrival, while its bytes are still in the CPU cache.
 struct Sink {
   struct Piece {
     std::span<uint8_t> memory;
@@ -110,8 +109,8 @@ class Service {
                         Nanos now) = 0;
   // Fills in the handshake's Welcome message, and returns the file descriptors to pass with it.
   virtual std::vector<int> welcome(wire::Welcome* welcome) const = 0;
-  // Called when the session's control connection is lost. Releases the resources that the client
-  // held only while it was copying blocks.
+  // Releases the resources of the client's unfinished block transfers. Called when the session's
+  // control connection is lost.
   virtual void lost() = 0;
   // Ends the session and returns true, unless it holds resources that only the client can release.
   virtual bool end_if_idle() = 0;

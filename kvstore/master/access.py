@@ -77,7 +77,7 @@ class Access(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc has no t
         given = [value for name, value in context.invocation_metadata() if name == "authorization"]
         owners = (self._token.tenant_of(value, self._generation_of) for value in given)
         tenants = [each for each in owners if each is not None]
-        # A tenant's token limits the caller to that tenant, even where no token is required.
+        # A caller that sends a tenant's token gets only that tenant's rights, even on localhost.
         is_open = (near and not self._loopback) or "x509_pem_cert" in context.auth_context()
         if is_open and not any("kvstore-tenant:" in value for value in given):
             tenants = [""]

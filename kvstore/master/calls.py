@@ -111,8 +111,8 @@ class Calls:
         changes, _ = self._master.revocations()
 
         def behind() -> list[tuple[Node, bool]]:
-            """Returns the nodes that have not confirmed the revocation, each with a flag for
-            whether it supports revocations (wire version 3 or later).
+            """Returns the nodes that have not confirmed the token revocation. Each has a flag that
+            is False if the node is too old to support revocations.
             """
             return [
                 (node, node.revocations_seen is not None)
@@ -132,8 +132,8 @@ class Calls:
         return {"generation": generation, "behind": reasons, "settled": self._master.settled()}
 
     async def _generation(self, tenant: str, least: int) -> dict[str, int]:
-        """Returns how many times a tenant's token has been revoked. First waits for that count to
-        reach `least`, because this master may not have read another master's revocation yet.
+        """Returns how many times a tenant's token has been revoked. Waits until the count reaches
+        `least`, because a revocation made at another master takes time to arrive.
         """
 
         def reached() -> bool:
@@ -146,8 +146,8 @@ class Calls:
         return {"generation": self._master.generation(tenant) or 0}
 
     async def _forget(self, address: str) -> dict[str, int]:
-        """Removes a stopped node from the cluster. A node that has only just stopped still looks
-        alive, so this first waits until the node either times out or sends another report.
+        """Removes a stopped node from the cluster. To be sure that the node has stopped, this first
+        waits for it to time out. Raises InvalidArgument if the node keeps reporting.
         """
 
         def named() -> list[Node]:

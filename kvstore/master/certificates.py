@@ -32,9 +32,8 @@ class Certificates:
         )
 
     def _renewed(self) -> grpc.ServerCertificateConfiguration | None:
-        """Returns a new TLS configuration if the files have changed and are valid, and otherwise
-        None, which keeps the current one. The files can be invalid midway through a renewal, when
-        the new certificate does not match the old key.
+        """Returns a new TLS configuration if the files have changed, or None to keep the current
+        one. Invalid files are ignored, because a renewal may have replaced only one of them so far.
         """
         try:
             found = self._read()
@@ -65,7 +64,8 @@ class Certificates:
     def _check(self) -> None:
         """Validates the TLS files with `ssl`, because gRPC returns no error for unusable files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.set_ciphers("DEFAULT:@SECLEVEL=0")  # Do not reject weak keys in this check.
+        # Check only that the files load, not how strong the key is.
+        context.set_ciphers("DEFAULT:@SECLEVEL=0")
         try:
             context.load_cert_chain(self._cert, self._key, password="")
         except OSError:

@@ -28,10 +28,10 @@ class Node:
     capacity_bytes: int
     used_bytes: int
     blocks: int
-    reported_s: float  # The node last reported at this time on the monotonic clock.
+    reported_s: float  # `reported_s` is the monotonic time of the node's last report.
     suspect: bool
     slow: bool  # A node is marked slow if clients have recently avoided it.
-    # The node has confirmed this many revocation updates; None means it predates wire version 3.
+    # This counts the token revocation updates that the node confirmed (None if unsupported).
     revocations_seen: int | None
     state: dict[str, Any]  # This dict has the fields above, plus those of `Server.pool_state`.
 

@@ -43,7 +43,7 @@ from kvstore.master.etcd_client import EtcdClient
 from kvstore.master.state import VERSION_MAX, Quota, StateFull, StateUnavailable, Synced
 
 # These batch limits keep a transaction below etcd's maximum of 128 operations and 1.5 MiB.
-# The last value added to a batch may take it over WRITE_BYTES, by at most 0.5 MiB.
+# A batch can exceed WRITE_BYTES by one value, which is at most 0.5 MiB.
 WRITES_MAX: Final = 100
 WRITE_BYTES: Final = 256 << 10
 
@@ -56,27 +56,27 @@ class EtcdState:
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        # This is (create revision, count) of the write counter in etcd, as of the last sync.
+        # `_writes` is the last seen (create_revision, version) of etcd's write counter key.
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
         # This is a lower bound on the number of membership writes that etcd has applied.
         self._membership_writes = 0
-        # These flags are set if etcd has lost data, and cleared once a sync has reported that.
+        # These flags make the next sync report that etcd has lost data.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
         # This is the (etcd lease, node count) pair that this master last wrote to etcd.
         self._published = ("", 0)
-        # This is the last time at which no other master reached more nodes than this one.
+        # `_level_ns` is when this master last saw at least as many nodes as every other master.
         self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
-        # This master last wrote this record to its about/ADDRESS key in etcd.
+        # This is the record that this master last wrote to its about/ADDRESS key in etcd.
         self._introduced: dict[str, Any] = {}
         self._silent_since_s: dict[str, float] = {}
 
     def introduce(self, address: str, strike_off_s: float) -> None:
-        """Sets the address under which the other masters list this one. `strike_off_s` is how long
-        a master that has gone silent stays listed.
+        """Sets this master's address in the list of masters. An unresponsive master is removed from
+        that list after `strike_off_s`.
         """
         self._address, self._strike_off_s = address, strike_off_s
 
@@ -116,11 +116,11 @@ class EtcdState:
         if not self._take_membership(*membership):
             self._revision, self._rewound = 0, True
             return self._sync(nodes)
-        # The write counter reveals data loss. Release 0.2 had none, so create it if it is missing.
+        # Create the write counter, which detects data loss, if etcd does not have it yet.
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # A full etcd rejects updates, so the masters' node counts are stale and are not compared.
+        # Ignore the other masters' node counts while etcd is full, as they cannot be updated.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -201,8 +201,10 @@ class EtcdState:
 
     def _take_membership(self, listed: Any, changed: Any, writes: Any) -> bool:
         """Updates the cached node records from an etcd read. Returns False if etcd has lost writes
-        to those records. A separate write counter detects such a loss, because a master may write
-        node records before it notices that etcd was restored from a backup.
+        to those records.
+
+        The records have their own write counter, because a master may write them before it notices
+        that etcd was restored from a backup.
         """
         count = int(writes[0]["version"]) if writes else 0
         rewound, self._membership_writes = count < self._membership_writes, count
@@ -227,7 +229,7 @@ class EtcdState:
         """
         created, count = self._writes
         now = (int(writes[0]["create_revision"]), int(writes[0]["version"])) if writes else (0, 0)
-        # A lower write count means that etcd was restored; the first master to see it records that.
+        # If the write counter has decreased, etcd was restored from a backup.
         older = (restores, now[1]) < (self._restores, count)
         if older:
             restores = self._restores + 1
@@ -267,7 +269,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Comparing a missing key always fails in etcd, so the write goes in the failure branch.
+        # Write unless the stored value is higher. A "less than" test would fail for a new key.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

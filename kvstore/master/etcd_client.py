@@ -97,7 +97,7 @@ class EtcdClient:
             except self._failures as error:
                 if _reason(error) == FULL:
                     raise StateFull(FULL) from None
-                # Drop the auth token: if etcd was restored from a backup, newer tokens hang it.
+                # Log in again, as etcd can hang on our auth token after a restore from backup.
                 client.session.headers.pop("Authorization", None)
                 reasons.append(f"{client.base_url}: {_reason(error)}")
                 self._clients = [*self._clients[1:], client]

@@ -21,14 +21,15 @@ from kvstore.daemon.health import (
 )
 from kvstore.master.leadership import Leadership
 
-LOST_S: Final = 3600.0  # A node counts as lost for this long after its membership has expired.
-# A node counts as expired after this fraction of the timeout, since masters time it differently.
+# Health checks report a lost node for this long after its membership has expired.
+LOST_S: Final = 3600.0
+# This factor shortens the node expiry timeout, to allow for timing differences between masters.
 _NEARLY: Final = 0.9
 
 
 class Losses:
-    """Counts the nodes whose membership has expired and that have not been replaced. A node that
-    leaves before the expiry timeout was removed on purpose, and is not counted.
+    """Counts the nodes that timed out of the cluster and have not been replaced. Nodes that were
+    removed on purpose are not counted.
     """
 
     def __init__(self, strike_off_s: float) -> None:

@@ -24,8 +24,8 @@ T = TypeVar("T")
 
 
 class Leadership:
-    """Keeps a master in sync with its persistent state. If `state` is None, the master always
-    leads, has no quotas, and learns namespace versions from the nodes.
+    """Keeps a master in sync with its persistent state. If `state` is None, the master is always
+    the leader, has no quotas, and learns namespace versions from the nodes.
     """
 
     def __init__(self, state: State | None, master: _core.Master, log: Log) -> None:
@@ -89,8 +89,8 @@ class Leadership:
                 await self._sync(self._state)
 
     async def clear(self, namespace: bytes, least: int = 0) -> int:
-        """Increments a namespace's version, which invalidates its blocks. Returns the new version,
-        at least `least`, once it is stored. Raises StateUnavailable.
+        """Invalidates a namespace's blocks by raising its version to `least` or higher. Returns the
+        new version once it is stored. Raises StateUnavailable.
         """
         state = self._state
         self._check_available()
@@ -102,7 +102,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # Sync again, to learn of nodes that rejoined before the new version was stored.
+                # Sync again, to find any node that rejoined meanwhile and missed the clear.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version
@@ -267,10 +267,10 @@ async def _readable(descriptor: int, timeout_s: float) -> None:
 
 
 def _lost_quotas(known: dict[str, Quota], synced: Synced) -> dict[str, Quota]:
-    """Returns the quotas to write back after etcd has lost data.
+    """Returns the quotas to write back after etcd has lost data. `known` is this master's copy.
 
-    `known` has the quotas that this master remembers. They overwrite those in etcd, unless another
-    master has written to etcd since the loss. In that case only the missing quotas are added.
+    If another master has written to etcd since the loss, only the missing quotas are returned, so
+    that newer values are not overwritten.
     """
     if not synced.older:
         return {name: quota for name, quota in known.items() if name not in synced.quotas}

@@ -246,7 +246,7 @@ async def _run(
             log.write("warning", "node struck off", {"node": number, "address": address})
         watch.tick()
         log.write_events(())
-        # Start the charts only after all nodes have reported, or their totals would draw a spike.
+        # Wait until all nodes have reported, or the charts would show a false spike.
         if options.metrics is not None and not service.unready():
             history.tick(traffic)
 

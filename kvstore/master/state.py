@@ -58,7 +58,7 @@ class Synced:
     generations: dict[str, int]  # Only tenants whose token was revoked have a generation.
     term: int = 0
     leads_until: int = FOR_EVER
-    # After this time `versions` may be stale, as another master may have cleared a namespace.
+    # `holds_until` is the time after which the namespace versions in `versions` may be stale.
     holds_until: int = FOR_EVER
     whole: bool = True  # If `whole` is set, `versions` contains every stored namespace version.
     rewound: bool = False  # `rewound` means that etcd has lost data since the last sync.

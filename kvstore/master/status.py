@@ -60,8 +60,8 @@ article td:first-child { white-space: nowrap; text-align: right; vertical-align:
 
 
 class Sample(NamedTuple):
-    """A snapshot of the cluster's counters for the status page's charts. `age_s` is how long an
-    unused block survives on the full node that evicts soonest.
+    """A snapshot of the cluster's counters for the status page's charts. `age_s` is the age at
+    which unused blocks are evicted, taken as the minimum over all full nodes.
     """
 
     time_s: float
@@ -243,7 +243,7 @@ def _tenants(summary: Mapping[str, Any], names: bool) -> str:
     def models(tenant: str) -> str:
         own = {space["model"] for space in summary["namespaces"] if space["tenant"] == tenant}
         own.difference_update(OWN_MODELS)
-        own.discard("")  # A restored namespace has no model name until a client opens it.
+        own.discard("")  # Skip namespaces whose model name is not known yet.
         return _wrapped(sorted(own)) if names else str(len(own))
 
     rows = (
@@ -309,9 +309,8 @@ def _charts(samples: deque[Sample]) -> str:
     def figure(
         title: str, scale: Axis | int, label: Callable[[float], str], **series: list[Point]
     ) -> str:
-        """Renders one chart, whose caption shows the latest value of each named series. `scale` is
-        normally the y axis. If it is 2 or 10, the axis is fitted to the data and ends at a round
-        number in that base.
+        """Renders one chart, with each series' latest value in the caption. `scale` is either a
+        fixed y axis, or the base (2 or 10) for rounding an automatic axis.
         """
         if not any(series.values()):
             return f"<figure><figcaption>{title}: none so far</figcaption></figure>"
@@ -331,7 +330,7 @@ def _charts(samples: deque[Sample]) -> str:
         (at, min(1, max(0, b.saved_tokens - a.saved_tokens) / (b.tokens - a.tokens)))
         for at, a, b in steps
         if b.tokens > a.tokens
-    ]  # Clamp to [0, 1], since totals drop if a master exits or a hit later proves unreadable.
+    ]  # Clamp the ratio to [0, 1], because the counters can decrease, as when a master exits.
     ages = [(at, b.age_s) for at, _, b in steps if b.age_s is not None]
     p50, p99 = (
         [(at, _latency_s(a, b, share)) for at, a, b in steps if a.matches != b.matches]
@@ -361,8 +360,8 @@ def _shares(earlier: Sample, later: Sample) -> dict[str, float]:
 
 
 def _latency_s(earlier: Sample, later: Sample, share: float) -> float:
-    """Returns a quantile of the prefix match latency between two samples, such as p99 if `share` is
-    0.99. The result is rounded up to a histogram bucket's bound.
+    """Returns a quantile of the prefix match latency for the period from `earlier` to `later`.
+    `share` is 0.99 for p99. The result is rounded up to a histogram bucket's bound.
     """
     sums = list(accumulate(b - a for a, b in zip(earlier.matches, later.matches, strict=True)))
     bucket = next(at for at, count in enumerate(sums) if count >= share * sums[-1])
