@@ -9,8 +9,8 @@ namespace {
 // The table that remembers which blocks were denied admission has one entry per 64 KiB of SSD.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-// Up to ten minutes of unused SSD write budget can be saved up and spent in a burst. The budget
-// refills slightly more slowly to make up for that, so the daily limit still holds.
+// The SSD write budget is a token bucket that allows bursts of ten minutes' worth of writes. One
+// burst plus a day of refills adds up to the daily write limit.
 constexpr double kBurst = 600e9;
 // Part of the SSD write budget is reserved for blocks that have been used more than once. That
 // reserve is at most this fraction of the SSD's capacity.

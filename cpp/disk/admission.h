@@ -21,8 +21,8 @@ class Admission {
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
-  // Returns whether a block may be written to the SSD. `name` is a hash of its key. A block that is
-  // offered again after a refusal counts as reused.
+  // Returns whether a block may be written to the SSD. `name` is a hash of its key. If a refused
+  // block is offered again, it is treated as if `reused` were true.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Charges a write to the budget, or returns false if too little budget is left. Every write of
   // blocks must be charged here.
@@ -39,7 +39,8 @@ class Admission {
   std::mutex mutex_;  // The mutex guards the members below.
   // This table remembers refused blocks by a 16-bit hash. A collision overwrites the older entry.
   std::vector<uint16_t> refused_;
-  // The unspent budget, in bytes, starts at zero so that restarting a node gains no extra writes.
+  // `balance_` is the unspent write budget in bytes. It starts at zero, so restarting a node does
+  // not refill the budget.
   double balance_ = 0;
   Nanos filled_at_;
 };

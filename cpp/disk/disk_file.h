@@ -1,8 +1,8 @@
 // DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
-// The file header stores the disk's id, its region size, and the number of the last journal
-// transaction that deleted blocks. Startup rejects a journal that ends before that transaction,
-// because such an outdated journal would restore the deleted blocks.
+// The file header stores the disk's id and region size. It also stores the number of the last
+// journal transaction that deleted blocks. Startup uses that number to reject an outdated journal,
+// which would bring deleted blocks back.
 //
 // Threads: after open() and reinitialize(), only the file header changes, and a mutex guards it.
 // Ownership: the object owns the file descriptor, and the lock that keeps other kvstore instances
@@ -29,7 +29,7 @@ class DiskFile {
     // `of_device` is true for a disk or file system error. It is false for a configuration error,
     // such as a folder that another kvstore instance is using.
     bool of_device = false;
-    bool is_dead = false;  // The disk is broken, as opposed to full or missing.
+    bool is_dead = false;  // `is_dead` is true if the disk is broken, rather than full or missing.
   };
   static std::unique_ptr<DiskFile> open(const std::string& folder, uint64_t bytes,
                                         Failure* failure);
@@ -38,8 +38,7 @@ class DiskFile {
   DiskFile& operator=(const DiskFile&) = delete;
 
   // This struct holds the file header as it was read at startup. `file` and `num_files` matter only
-  // for data written by kvstore 0.1, which striped regions over several files with one shared id
-  // and journal. Later versions give each file its own id and journal.
+  // for data written by kvstore 0.1, which striped the SSD tier over several files.
   struct Found {
     Id id;
     uint32_t file = 0;
@@ -60,11 +59,11 @@ class DiskFile {
   void unlock() const;
   // The next four methods return 0 on success, or an errno value.
   int reinitialize();  // Gives the file a new id, so that no existing journal matches it.
-  // Overwrites the id in the file header with a random one. The journal then no longer matches the
-  // file, so the next startup discards all blocks. id() still returns the old id.
+  // Makes the next startup discard all blocks, by writing a random id to the file header so that
+  // the journal no longer matches it. The result of id() does not change.
   int void_header();
-  // Stores a journal transaction number in the header, along with the current region size and
-  // count. Does nothing unless the number is higher than the stored one.
+  // Updates the file header with a journal transaction number and the current region layout. Does
+  // nothing unless `number` is higher than the one in the header.
   int write_number(uint64_t number);
   int sync() const;
 

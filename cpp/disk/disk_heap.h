@@ -11,9 +11,9 @@ namespace kvstore {
 // Returns all whole pages in this range to the OS. Those pages read as zeros afterwards.
 void return_pages(void* memory, size_t bytes);
 
-// Frees a vector or string, and returns its pages to the OS. A plain free() is not enough for
-// metadata loaded at startup: malloc would keep the memory for the loading threads, which never
-// allocate again. That doubled the heap as old blocks were replaced.
+// Frees a vector or string, and returns its pages to the OS. With a plain free(), metadata loaded
+// at startup would stay in the malloc arenas of the startup threads. Nothing reuses that memory, so
+// the heap would double over time.
 template <class List>
 void free_with_pages(List* list) {
   static_assert(std::is_trivially_destructible_v<typename List::value_type>);

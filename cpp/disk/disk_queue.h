@@ -2,8 +2,9 @@
 //
 // Threads: any thread may submit requests. A request's `done` callback runs exactly once, on a
 // thread of the queue, and must return quickly.
-// Ownership: the queue owns only the callback, and keeps it until the I/O completes. The callback
-// should capture the owner of the buffer, so that the buffer stays valid after a caller times out.
+//
+// Ownership: the queue does not own the I/O buffers. Capture a shared_ptr to the buffer in the
+// `done` callback, so that it stays valid even if the caller times out.
 #pragma once
 
 #include <cstddef>

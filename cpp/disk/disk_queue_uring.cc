@@ -35,7 +35,7 @@ class UringQueue final : public DiskQueue {
   ~UringQueue() override {
     std::unique_lock lock(shared_->mutex);
     shared_->ending = true;
-    // The null request is submitted as a no-op. It wakes the completion thread, which then exits.
+    // A null request wakes the completion thread, so that it can exit.
     shared_->waiting.push_back(nullptr);
     hand_over(*shared_);
     shared_->ended.wait_for(lock, kRingTimeout, [this] { return shared_->over; });
@@ -64,9 +64,8 @@ class UringQueue final : public DiskQueue {
     }
     io_uring ring{};
     bool open = false;
-    // This counter exists only for memory ordering. A thread increments it before submitting a
-    // request, and the completion thread reads it before handling the result. The completion thread
-    // therefore sees everything that the submitter wrote.
+    // This counter acts as a memory barrier between the submitting threads and the completion
+    // thread. It is incremented before each submission, and read before a completion is handled.
     std::atomic<uint64_t> handed_over{0};
     // The mutex serializes submissions. Completions need no lock, as only one thread reads them.
     std::mutex mutex;
@@ -80,9 +79,8 @@ class UringQueue final : public DiskQueue {
   };
   explicit UringQueue(std::shared_ptr<Shared> shared) : shared_(std::move(shared)) {}
 
-  // Returns whether the ring supports reads. Linux 5.1 to 5.5 lack the read and write operations,
-  // and a seccomp filter may allow creating a ring but not using it. The probe reads from an
-  // invalid descriptor: EBADF proves that the kernel attempted the read.
+  // Tests whether io_uring reads work, since Linux before 5.6 lacks them and seccomp may block
+  // them. The test reads from an invalid descriptor, and expects EBADF.
   static bool reads(io_uring& ring) {
     io_uring_prep_read(io_uring_get_sqe(&ring), -1, nullptr, 0, 0);
     if (io_uring_submit(&ring) != 1) return false;
@@ -129,8 +127,8 @@ class UringQueue final : public DiskQueue {
 
   // Handles a completion. Returns false if the rest of the request must be submitted again.
   static bool finish(Moving& moving, int moved) {
-    // ECANCELED is retried too. It only means that the thread that submitted the request has
-    // exited.
+    // ECANCELED is not a disk error, so the request is retried. io_uring returns it when the
+    // submitting thread has exited.
     if (moved == -EINTR || moved == -EAGAIN || moved == -ECANCELED) return false;
     if (moved > 0) moving.moved += static_cast<uint64_t>(moved);
     if (moved > 0 && moving.moved < moving.request.memory.size()) return false;

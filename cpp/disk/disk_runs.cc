@@ -11,15 +11,14 @@ constexpr const char* kHistoryKey = "history";
 
 }  // namespace
 
-// Loads the history of node processes that have used this disk. The previous process's final
-// transaction number is not in the stored history, so it is read from the journal's "number" entry.
+// Loads the disk's history from its journal. The history lists the node processes that have used
+// the disk, and the last transaction of each.
 DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    // If the disk is still offline, the node is waiting for a master, and startup may fail before
-    // begin_run() writes the history. Write it now, so that the journal shows that the disk was
-    // emptied.
+    // Record right away that the disk was emptied. The node is still waiting for a master, and may
+    // exit before it gets another chance to write this.
     if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {

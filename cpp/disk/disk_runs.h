@@ -1,5 +1,5 @@
-// DiskRuns records in a disk's journal which node processes ("runs") have used the disk. Masters
-// use this history to detect an outdated copy of a disk (values/disk_history.h).
+// DiskRuns keeps a list of the node processes ("runs") that have used a disk. Masters check the
+// list to detect a disk that was restored from an old snapshot (values/disk_history.h).
 // Threads: the class is thread-safe.
 #pragma once
 
@@ -18,15 +18,15 @@ class DiskRuns {
   // starts empty.
   DiskRuns(Regions& disk, const JournalTable* head);
 
-  // Returns the id of the masters' member list in which this disk was last registered, or 0.
+  // Returns the id of the cluster membership list that this disk last joined, or 0 if there is
+  // none.
   uint64_t membership_id() const { return membership_id_; }
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
-  // Drops the oldest node processes from the disk's history. Call it after the masters have
-  // recorded the current process, and before the disk accepts blocks.
+  // Drops the oldest entries from the disk's history. Call it after the node has registered with
+  // the masters, and before any block is written.
   void trim();
-  // Returns the part of the disk's history that is durable, with one entry per node process. The
-  // entry for the current process holds the number of the last durable journal transaction.
+  // Returns the disk's history, leaving out anything that is not yet durable in the journal.
   std::vector<DiskPosition> durable() const;
 
  private:

@@ -8,8 +8,8 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-// When DRAM blocks are saved to the SSD at shutdown, this many regions per disk are assumed to be
-// unusable: some are always kept empty, and the last ones written are only partly filled.
+// A shutdown saves DRAM blocks to the SSD, but cannot fill it completely. About this many regions
+// per disk stay empty or partly filled.
 constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
@@ -76,8 +76,8 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // Each write stream (a tenant's sequence of writes) fills its own region. A small disk has few
-  // regions, so it allows only a few streams.
+  // Each write stream keeps one region open, so a small disk with few regions supports fewer
+  // streams.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =
@@ -91,8 +91,8 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
-  // Disks are tried round-robin. Among full disks, the one with the oldest blocks goes first, so
-  // that all disks evict at about the same age.
+  // Choose the next disk round-robin. If the disks are full, prefer the one with the oldest blocks,
+  // which approximates a single LRU order across disks.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];
@@ -149,7 +149,7 @@ uint64_t Disks::free_bytes() const {
 }
 
 bool Disks::behind() const {
-  // Like reserve(), this check ignores full disks as long as any disk has free space.
+  // If any disk has free space, new blocks go there, so a backlog on a full disk does not matter.
   const bool needs_space = std::ranges::any_of(disks_, has_space);
   bool any = false;
   for (const auto& disk : disks_) {

@@ -1,8 +1,9 @@
 // Disks combines the disks of the SSD tier (regions.h). Writes rotate among the disks, one region
 // at a time. Each disk has its own file, I/O queue and journal, and fails independently.
 //
-// If a disk is missing or its journal fails, block deletions cannot be recorded on it. The other
-// disks' journals then mark that disk as stale, and the next startup empties it (disks_journal.cc).
+// A disk that is offline cannot record block deletions. It is therefore marked as stale in the
+// other disks' journals, and the next startup empties it (disks_journal.cc).
+//
 // This class addresses blocks by DiskRef; node/tier_index.h finds them by key.
 //
 // Threads: the class is thread-safe. mutex_ must be locked before the mutex of any single disk.
@@ -29,8 +30,8 @@ struct DiskOptions {
   std::vector<std::string> folders;  // Each folder should be on a different disk.
   uint64_t bytes = 0;                // This capacity applies to each disk.
   bool io_uring = true;  // If io_uring is disabled or unavailable, a thread pool does the I/O.
-  // If `journal` is set, the caller writes each disk's journal, and confirms each transaction with
-  // Regions::journaled().
+  // `journal` enables journaling. The caller must then write each journal transaction itself, and
+  // call Regions::journaled() afterwards.
   bool journal = false;
   Admission::Options admission{};
   // `batch` is the current value of the node's logical clock (BatchClock). If it is nonzero,
@@ -40,9 +41,10 @@ struct DiskOptions {
 
 class Disks {
  public:
-  // Opens all disks. Returns null and sets `error` if no disk works, or if another program or
-  // kvstore instance owns a folder. If every disk is broken, the list `dead` receives one error
-  // message per disk. If `queue` is given, the first disk uses it instead of a default I/O queue.
+  // Opens all disks. Returns null and sets `error` if no disk works or a folder belongs to another
+  // process. If all disks are broken, their errors are also listed in `dead`.
+  //
+  // The optional `queue` replaces the first disk's default I/O queue.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
                                      std::unique_ptr<DiskQueue> queue = nullptr,
                                      std::vector<std::string>* dead = nullptr);
@@ -53,10 +55,10 @@ class Disks {
   const std::vector<std::string>& missing() const { return missing_; }
 
   // ---- write
-  // Reserves space for a block. Returns nullopt if the block is too large, the write budget is
-  // spent, or all disks are offline or busy. If they are merely busy, `*later` is set, and the
-  // caller may retry. Blocks with the same `stream` number (default 0) are written to the same
-  // regions.
+  // Reserves SSD space for a block. Blocks with the same `stream` number are stored together.
+  //
+  // Returns nullopt if the block is too large, the write budget is spent, or no disk is available.
+  // Sets `*later` if the disks are only busy, so that a retry may succeed.
   std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
   bool admits(uint64_t name, bool reused);
   bool admits_all() const { return admission_->admits_all(); }
@@ -66,7 +68,7 @@ class Disks {
   Stamp next_victim() const;
   // Returns whether the disks are backlogged, so that reserve() would ask the caller to retry.
   bool behind() const;
-  // Returns a counter that increases whenever a write backlog may have cleared.
+  // Returns a counter that increases as the disks work off their write backlog.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
   // Returns how many bytes of DRAM blocks a shutdown can save to the SSD tier. Writing more would
   // evict blocks that were just saved.
@@ -84,17 +86,17 @@ class Disks {
   void read(std::span<const DiskFound> wanted, const TierReader& reader);
 
   // ---- the journals (disks_journal.cc)
-  // Records a namespace's version in every disk's journal. Clearing a namespace raises its version,
-  // so a restart does not restore the cleared blocks.
+  // Records a namespace's version in every disk's journal. A restart then drops the blocks of older
+  // versions, which a client has deleted by clearing the namespace.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
   // Waits until all block deletions so far are journaled, so that a restart cannot undo them.
-  // Returns false if the deadline passes, or if the only usable journal is hung.
+  // Returns false on timeout, or if no journal can be written.
   bool wait_journaled(Nanos deadline);
   enum class Restored : uint8_t {
     kKept,  // The disk keeps its blocks and its journal.
-    // The disk was written by kvstore 0.1, in which all disks shared one journal. Its blocks are
-    // restored from that journal, and any journal in its own folder is discarded.
+    // The disk's blocks are migrated from the single journal that kvstore 0.1 kept for all disks.
+    // Any journal in the disk's own folder is discarded.
     kMoved,
     kRefused,  // The disk starts empty, because its journal is outdated or belongs to another file.
     kStale,    // The disk starts empty, because blocks may have been deleted while it was offline.
@@ -102,16 +104,14 @@ class Disks {
   };
   struct Restoring {
     Restored outcome = Restored::kLeftOut;
-    // `journal` is the index of the disk whose journal lists the blocks to restore, if there is
-    // one.
+    // `journal` says which disk's journal to restore from. It is empty if nothing is restored.
     std::optional<size_t> journal{};
-    // Each call of Regions::restore() must get the journal entries of this many consecutive
-    // regions.
+    // `step` is the number of consecutive regions to pass to each Regions::restore() call.
     uint64_t step = 0;
   };
-  // Decides which disks keep their blocks at startup. heads[i] holds the journal entries that
-  // describe disk i as a whole. A disk without a journal stays offline permanently. After this
-  // call, call Regions::restore() and Regions::end_restore().
+  // Decides at startup which disks keep their blocks. heads[i] is the disk-wide metadata from disk
+  // i's journal; without it, the disk stays offline. Call Regions::restore() and
+  // Regions::end_restore() next.
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
   // Returns, for each disk index, the history of node processes that have used the disk. Disks
@@ -124,8 +124,8 @@ class Disks {
   // Compacts a fragmented region, which becomes ready for new blocks when the write completes.
   // Returns false if the region needs no compaction, or if compaction fails.
   bool pack(const Regions::Leaving& leaving, Nanos deadline);
-  // Keeps all disks offline until go_on() is called. A restarted node must not serve its old blocks
-  // yet, because clients may have deleted some of them while it was down.
+  // Keeps all disks offline until go_on() is called. This stops a restarted node from serving
+  // blocks that clients deleted while it was down.
   void hold_back();
   void go_on();
   // Takes all disks offline for good, so that another kvstore instance can use the folders.
@@ -152,8 +152,8 @@ class Disks {
   bool wait_for_journals(Nanos deadline);
   bool void_all();
   bool any_other_on(const Regions& disk) const;
-  // Records in the other disks' journals whether `disk` is stale, that is, has missed deletions.
-  // REQUIRES: mutex_ is held.
+  // Marks `disk` as stale or up to date in the other disks' journals. A stale disk has missed some
+  // block deletions. REQUIRES: mutex_ is held.
   void report_to_others(const Regions& disk, bool stale);
   void keep_stale_marks();
   void note_peers(const std::set<std::string>& known,

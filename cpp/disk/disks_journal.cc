@@ -44,8 +44,8 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
-// Passes each namespace version in the journal to the `space` callback. Adds the other disks that
-// the journal mentions to `peers`, and those marked as stale to the `stale` set as well.
+// Reads the namespace versions from a journal, and passes each to the `space` callback. Also
+// collects the other disks listed there: all of them in `peers`, and the stale ones in `stale`.
 void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
                              std::set<std::string>* peers, std::set<std::string>* stale) {
   for (const auto& [key, value] : journal) {
@@ -87,9 +87,9 @@ bool Disks::wait_journaled(Nanos deadline) {
   return unjournaled_ ? void_all() : wait_for_journals(deadline);
 }
 
-// If no disk has a journal, a block deletion cannot be recorded. This function instead invalidates
-// every file header, so that the next startup discards all blocks. Rewriting a header works even on
-// a full file system.
+// Invalidates every file header, so that the next startup discards all blocks. Without a journal,
+// this is the only way to keep deleted blocks from coming back. It works even on a full file
+// system.
 bool Disks::void_all() {
   const std::lock_guard lock(mutex_);
   voided_ = voided_ || (missing_.empty() && std::ranges::all_of(disks_, &Regions::void_blocks));
@@ -117,8 +117,7 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
   std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
-  // This set collects every disk that any journal mentions. note_peers() then marks each of them as
-  // stale, unless the disk is present at this startup.
+  // This set collects all known disks, so that note_peers() can mark the missing ones as stale.
   std::set<std::string> absent;
   std::set<std::string> stale;
   unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);
@@ -152,8 +151,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
   return outcomes;
 }
 
-// Writes the state of the other disks to each disk's journal. Disks that were opened with a journal
-// are marked as up to date, and all others as stale.
+// Records in every journal which disks are stale. A disk is stale if it is missing or has no
+// journal, because it cannot record block deletions.
 void Disks::note_peers(const std::set<std::string>& known,
                        const std::vector<std::optional<JournalTable>>& heads) {
   JournalTable peers;

@@ -17,9 +17,8 @@ constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancell
 // request of up to this size.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
-// A block is read directly into its destination if the destination's contiguous ranges average at
-// least this size. Each range needs its own I/O request, so for smaller ranges it is cheaper to
-// read into a buffer and copy.
+// A read uses a bounce buffer if its destination is split into pieces that average less than this
+// size. One read plus a copy is cheaper than many small reads.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
 // Reads are submitted as soon as they add up to this many bytes. The disk can then work while
 // memory for the next blocks is allocated, which may be slow.
@@ -42,8 +41,8 @@ struct ReadChunk {
   int error = 0;
 };
 
-// Returns the ranges of `target` that a direct read of `length` bytes fills. The result is empty if
-// the pieces are too small or misaligned, in which case the read needs a bounce buffer.
+// Returns the memory ranges for reading a block straight into `target`. Returns an empty list if
+// they are too small or misaligned for direct I/O.
 std::vector<std::span<uint8_t>> direct_pieces(const TierReader::Target& target, uint64_t length) {
   std::vector<std::span<uint8_t>> pieces;
   if (length < kDirectBytesMin * target.pieces.size()) return {};
@@ -131,7 +130,8 @@ class DiskRead {
   }
 
  private:
-  // Returns the bytes in flight on online disks. A read does not wait for an offline disk.
+  // Returns how many bytes are still being read. Offline disks are ignored, since they may never
+  // answer.
   uint64_t awaited_bytes() const {
     uint64_t bytes = 0;
     for (size_t i = 0; i < disks_.size(); ++i) bytes += disks_.disk(i).on() ? in_flight_[i] : 0;
@@ -202,9 +202,8 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // Merges the next requested blocks into this read while they are adjacent on disk. A prompt's
-  // blocks are evicted to the SSD in reverse order, so the read may also grow towards lower
-  // offsets.
+  // Extends this read to cover further requested blocks that are adjacent on disk. It checks both
+  // directions, because a prompt's blocks are written to the SSD last block first.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {

@@ -14,16 +14,16 @@
 
 namespace kvstore {
 
-// DiskPlace is the fixed-size record of a block on disk. The block's checksums and text key vary in
-// length, and are stored in DiskRegion::tails at offset `tail`.
+// DiskPlace is the in-memory record of a block on disk. Its variable-length data (checksums and
+// string key) is stored separately, in DiskRegion::tails.
 struct DiskPlace {
-  // Fate tracks a block's progress towards eviction. The block is readable in every state except
-  // kGone, and accessing it resets the state to kRetained.
+  // Fate is a block's eviction state. Until the state is kGone, the block is readable, and an
+  // access cancels its eviction.
   enum class Fate : uint8_t {
     kGone,
     kRetained,  // The block stays when its region is reused.
     kVictim,    // The block is evicted when its region is reused.
-    kLeaving    // The region is being reused, and the block is being deleted from the journal.
+    kLeaving    // The block's eviction is being written to the journal.
   };
   bool live() const { return fate != Fate::kGone; }
   uint32_t disk_bytes() const { return static_cast<uint32_t>(disk_aligned(length)); }
@@ -31,7 +31,7 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  // This is the value that the region's generation counter had when the block was added.
+  // `generation` is the region's generation number at the time the block was added.
   uint64_t generation = 0;
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
@@ -40,7 +40,7 @@ struct DiskPlace {
   uint32_t heap_index = 0;
   uint8_t replicas = 1;
   bool kept : 1 = false;
-  bool touched : 1 = false;  // The block has been accessed since it was added.
+  bool touched : 1 = false;  // `touched` is true if the block has been accessed since it was added.
   Fate fate = Fate::kGone;
   EvictionClass eviction_class = EvictionClass::kUnclassified;
 };
@@ -52,8 +52,7 @@ struct DiskRegion {
     kWriting,
     kKept,  // All of the region's blocks are on disk.
     kLost,  // The new blocks could not be written.
-    // The blocks chosen for eviction are being deleted from the journal, and are evicted after
-    // that.
+    // The region is waiting for its evictions to be written to the journal.
     kLeaving
   };
   struct Range {
@@ -89,26 +88,25 @@ struct DiskRegion {
 
   State state = State::kReady;
   uint64_t generation = 0;  // The region gets a new generation each time it starts filling.
-  // Blocks that were added in this generation of the region, or an earlier one, are on disk. The
-  // number is also stored in the region's journal entries.
+  // `written_generation` is the region's latest generation whose blocks have reached the disk.
   uint64_t written_generation = 0;
   uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
-  // This string holds the checksums and text keys of all the region's blocks. Allocating them per
-  // block would be slow, because malloc grows a new thread's heap by only 4 KiB per system call.
+  // This string holds the checksums and string keys of all blocks in the region. One large
+  // allocation is much faster than one per block, for which malloc would grow the heap in 4 KiB
+  // steps.
   std::string tails;
-  // Eviction avoids this region until DisksCommon::last_generation reaches this value. That counter
-  // increases each time any region starts filling.
+  // Eviction avoids this region until the counter DisksCommon::last_generation reaches this value.
   uint64_t protected_until = 0;
   // This flag is set if a block's last-access time, replica count or pin has changed since the
   // region was last journaled.
   bool uses_changed = false;
-  // This flag is set if an access cancelled a block's eviction after the block had been deleted
-  // from the journal. The region's block list must then be journaled again.
+  // `has_spared` is true if an access has cancelled an eviction that the journal already records.
+  // The block must then be added back to the journal.
   bool has_spared = false;
 
-  // The next three fields are valid in the states kLeaving and kReady.
-  // `forgotten_by` is the number of the journal transaction that deletes the evicted blocks.
+  // `forgotten_by` is the journal transaction that records this region's evictions. This field and
+  // the next two are valid only in the states kLeaving and kReady.
   uint64_t forgotten_by = 0;
   uint64_t room_bytes = 0;  // `room_bytes` estimates the space available for new blocks.
   // If `packed_for` is nonzero, the region must be compacted to fit a block of this size.

@@ -12,10 +12,11 @@
 
 namespace kvstore {
 
-// StampClock converts last-access times between the node's logical clock and wall-clock time, so
-// that they survive a restart. It holds simultaneous readings of both clocks, the wall clock in
-// microseconds. If both are 0, last-access times are not saved.
+// StampClock converts last-access times to and from wall-clock time, so that they survive a
+// restart.
 struct StampClock {
+  // `batch` is the node's logical time, and `wall` is the same instant in wall-clock microseconds.
+  // If both are 0, last-access times are not saved.
   uint64_t batch = 0, wall = 0;
 };
 
@@ -36,8 +37,8 @@ struct RegionTable {
   // Serializes the metadata that can change after a region is written: last-access times,
   // replication factors and persistent pins.
   std::string encode_uses(const StampClock& clock) const;
-  // Applies metadata that encode_uses() has serialized. Does nothing if the region was rewritten in
-  // between.
+  // Loads metadata that encode_uses() has serialized. Metadata for an older version of the region
+  // is ignored.
   void decode_uses(std::string_view bytes, const StampClock& clock);
 };
 

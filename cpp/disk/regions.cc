@@ -17,8 +17,7 @@ constexpr uint32_t kInMemoryMax = 3;
 // a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
-// Eviction frees space ahead of demand in at most this many regions, even if that yields little
-// space.
+// Background eviction prepares at most this many regions for future writes.
 constexpr size_t kRegionsAheadMax = 8;
 // When a block does not fit into a region, the region stays open for smaller blocks if at least
 // 1/16 of it is still usable.
@@ -98,7 +97,8 @@ std::optional<Regions::Room> Regions::reserve(uint64_t length, uint32_t stream, 
         room = take_room(filling_[stream], length);
       *later = !room && may_begin;
     } catch (const std::bad_alloc&) {
-      // The exception must not escape, because the writes collected in `out` still have to start.
+      // The exception is swallowed, so that the disk writes already queued in `out` are still
+      // submitted.
       *later = false;
     }
   }
@@ -116,8 +116,8 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
               region.memory};
 }
 
-// Returns whether the disk has reached its limit on write buffers. Each write stream needs a buffer
-// to fill, so all buffers that the streams are filling count as a single one.
+// Returns whether the disk has reached its limit on write buffers. The limit grows with the number
+// of active write streams, because each needs its own buffer.
 bool Regions::writes_enough() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
   return num_in_memory_ + 1 >=
@@ -159,9 +159,8 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// Called when a block does not fit into the region that a write stream is filling. If enough space
-// is left, the region stays open for smaller blocks, because hybrid models have blocks of several
-// sizes. Otherwise the region is written to disk.
+// Handles a region that has no room for the next block. If it still has room for smaller blocks,
+// which hybrid models produce, it stays open. Otherwise it is written to disk.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -222,8 +221,7 @@ void Regions::write_out(uint32_t number, Requests* out) {
   write_pieces(std::make_shared<Writing>(number), out);
 }
 
-// Queues the next writes of a region. After close(), the remaining pieces are skipped, and the
-// region never counts as written.
+// Queues the next writes for a region. If the disk has been closed, the region is left unfinished.
 void Regions::write_pieces(const std::shared_ptr<Writing>& writing, Requests* out) {
   Region& region = regions_[writing->region];
   const auto has_more = [&] {
@@ -303,8 +301,7 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// Makes a region a candidate for reuse. Candidates are ranked by free space, which is rounded down
-// to a multiple of `block_bytes`.
+// Makes a region a candidate for reuse, ranked by how much of its free space can hold whole blocks.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -383,7 +380,7 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // The block is already chosen for eviction, and an evict-first hint must not cancel that.
+    // Only record the hint. Calling retain() here would cancel the block's pending eviction.
     regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);
@@ -490,8 +487,8 @@ void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
   Region& region = regions_[number];
   if (region.packed_for != 0) {
-    // The region could not be compacted, perhaps because the SSD write budget is spent. More blocks
-    // are marked for eviction instead, to open a large enough gap.
+    // Compaction failed, for example because the SSD write budget is spent. Evict more blocks
+    // instead, to make a large enough gap.
     order_.force_gap(number, region.packed_for);
     region.packed_for = 0;
     is_packing_ = false;

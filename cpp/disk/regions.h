@@ -12,8 +12,9 @@
 // To add a block, call reserve(), copy the bytes, and call commit() or abort(). A committed block
 // is readable, from the write buffer or the disk, until erase().
 //
-// The metadata that a restart needs goes to a key-value journal (kvstore/journal.py). Deleting a
-// block waits for the journal. Adding a block does not, as long as some region has free space.
+// Block metadata is saved in a key-value journal (kvstore/journal.py), so that blocks survive a
+// restart. Deletions wait for the journal write. Additions wait only if they need an eviction
+// first.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -55,8 +56,7 @@ inline constexpr uint32_t kStreamsMax = 16;
 
 // A DiskRef identifies a block on the SSD tier, and stays valid until the block is erased.
 struct DiskRef {
-  // This is the region's generation counter at the time the block was added. It distinguishes the
-  // block from later blocks that reuse the same position.
+  // `generation` distinguishes this block from later blocks that reuse its position in the region.
   uint64_t generation = 0;
   uint32_t region = UINT32_MAX;
   uint32_t position : 24 = 0;
@@ -94,7 +94,7 @@ struct DiskUsage {
   uint64_t disks = 0;
   // `disks_off` counts the disks that have failed or were missing at startup.
   uint64_t disks_off = 0;
-  bool on = false;  // At least one disk is online.
+  bool on = false;  // `on` is true if at least one disk is online.
 };
 
 // DisksCommon holds the state that all disks of the SSD tier share.
@@ -135,10 +135,9 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves space for a block. `may_begin` allows starting a new region for it. Returns nullopt if
-  // there is no space or the disk is offline. If the disk is merely busy, `*later` is also set, and
-  // the caller may retry.
-  // REQUIRES: the block fits into a region.
+  // Reserves space for a block, opening a new region only if `may_begin` is set. Returns nullopt on
+  // failure, and sets `*later` if the disk is only busy.
+  // REQUIRES: the block is no larger than a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
   bool commit(DiskRef ref, const BlockRecord& record);
@@ -154,26 +153,26 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Takes the disk offline permanently, because it has no journal. Set `keep_lock` if void_blocks()
-  // may be called later, since that call needs the file lock.
+  // Takes a disk that has no journal offline for good. `keep_lock` keeps the file locked, so that
+  // void_blocks() can still write to it.
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
-  // Returns the block's metadata if the block is in the namespace `space`, or if `space` is null.
-  // If `with_parts` is false, the checksums are omitted, since they make up most of the metadata.
+  // Returns a block's metadata. If `space` is not null, the block must be in that namespace. Pass
+  // `with_parts` = false to skip copying the checksums.
   std::optional<DiskFound> find(DiskRef ref, const std::string* space,
                                 bool with_parts = true) const;
-  // Raises the block's last-access time and replication factor, and returns their previous values.
+  // Updates the block's last-access time and replication factor, and returns the old values.
+  // Neither value ever decreases.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);
   void classify(DiskRef ref, EvictionClass eviction_class);
-  // Avoids reusing the block's region until a few other regions have been written.
+  // Protects the block's region from eviction for a short time.
   void protect(DiskRef ref);
   // Sets or clears the block's persistent pin, which protects it from eviction across restarts.
   // note_changed_uses() later journals the change.
   void set_kept(DiskRef ref, bool kept);
-  // A Source says where a block can be read. `memory` is set if the block is still in a write
-  // buffer. Otherwise `offset` is the file offset of its region. Neither is set if the block was
-  // erased or moved, or the disk is offline.
+  // A Source says where to read a block: from a write buffer (`memory`), or from the region at file
+  // position `offset`. If neither is set, the block cannot be read.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
@@ -201,8 +200,8 @@ class Regions {
   bool is_leaving(DiskRef ref) const;
   // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
   std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
-  // Writes a compacted region from the buffer `memory` to disk, after which the region accepts new
-  // blocks. Each entry of `blocks` must hold the block's new offset within the region.
+  // Writes a compacted region from `memory` to disk, and then makes it available for new blocks.
+  // `blocks` lists the moved blocks with their new offsets.
   void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
                     uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -211,13 +210,13 @@ class Regions {
   void make_ready(uint32_t region);
 
   // ---- the journal
-  // A JournalBatch holds the changes for one journal transaction. The data of any block that it
-  // lists is already synced to disk. next_batch() blocks until there are changes or the deadline
-  // passes. Once wake() has been called, it no longer blocks.
+  // A JournalBatch holds the changes for one journal transaction. The blocks that it lists are
+  // already synced to disk.
   struct JournalBatch {
     uint64_t number = 0;  // Pass this number to journaled() once the changes are durable.
     std::vector<JournalChange> changes;
   };
+  // Waits for journal changes, and returns them. Stops waiting at the deadline or after wake().
   JournalBatch next_batch(Nanos until);
   // Returns the pending log messages. If there are none, it blocks until one arrives, the deadline
   // passes, or wake() is called.
@@ -231,23 +230,21 @@ class Regions {
   // Journals the last-access times and pins of every region in which they have changed.
   void note_changed_uses();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Waits until all block deletions so far are journaled. If `all` is set, it waits for other
-  // changes too. Returns false if the deadline passes, the `given_up` callback returns true, or the
-  // journal is hung.
+  // Waits until all block deletions so far are journaled, or all changes if `all` is set. Returns
+  // false on timeout, or if the `given_up` callback cancels the wait.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
   // To start with an empty disk, call begin_empty(). To keep its blocks, call begin_restore(),
   // restore() and end_restore() instead. Restored blocks keep their file offsets, even if the
   // region size has changed.
   void begin_empty(uint64_t last_number, bool new_id);
-  // Starts restoring the disk. `head` holds the journal entries that describe the disk as a whole.
-  // Returns a group size N: the caller must pass regions to restore() in whole groups, that is,
-  // regions 0 to N-1 together, then N to 2N-1, and so on.
+  // Starts restoring the disk, given the disk-wide metadata from its journal. Returns a batch size
+  // N. Pass regions 0 to N-1 to one restore() call, the next N to another, and so on.
   uint64_t begin_restore(const JournalTable& head);
-  // restore() may run on several threads at once, and takes two callbacks. The `Space` callback
-  // looks up a namespace by digest and version (0 means any). The `Know` callback adds a block to
-  // the node's index, or returns false to drop the block.
+  // This callback looks up a namespace by digest and version. Version 0 matches any version.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
+  // This callback adds a restored block to the node's index, or returns false to drop the block.
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
+  // Several threads may call restore() at once.
   void restore(const RegionLines& lines, const Space& space, const Know& know);
   void end_restore();
 
@@ -266,7 +263,8 @@ class Regions {
   struct Cut {
     uint64_t region_bytes = 0;
     uint32_t in_turn = 1;  // kvstore 0.1 striped the regions over this many files.
-    bool differs = false;  // The region layout has changed since the journal was written.
+    // `differs` is true if the region layout has changed since the journal was written.
+    bool differs = false;
   };
   // I/O callbacks share this state, because on a hung disk they can outlive the Regions object. The
   // destructor of Regions sets `regions` to null.
@@ -277,7 +275,7 @@ class Regions {
     // in_flight_mutex guards the members below.
     // `in_flight` maps each pending request to its start time.
     std::map<uint64_t, Nanos> in_flight;
-    Nanos answered = 0;  // The disk last completed a request at this time.
+    Nanos answered = 0;  // `answered` is the time of the disk's last completed request.
     uint64_t num_started = 0;
   };
   // This struct tracks the progress of writing one region to disk. mutex_ guards it.
@@ -352,14 +350,15 @@ class Regions {
   std::array<uint32_t, kStreamsMax + 1> filling_;
   // Only this write stream may add blocks to the region filling_[kSetAside].
   uint32_t set_aside_by_ = 0;
-  // smallest_[0] is the size of the smallest block since the newest region started filling.
-  // smallest_[1] is the size of the smallest block while the previous region was filling.
+  // This array holds the smallest block size seen while filling the current region (index 0) and
+  // the previous one (index 1).
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   // If nonzero, a block of this size is waiting for eviction to open a large enough gap.
   uint64_t waiting_bytes_ = 0;
   // The first reserve() call sets this flag. Until then, no block is evicted.
   bool is_in_use_ = false;
-  // A region is being compacted. Only one is compacted at a time, because each needs a buffer.
+  // `is_packing_` is true while a region is being compacted. Only one is compacted at a time,
+  // because each needs a buffer.
   bool is_packing_ = false;
   uint32_t num_in_memory_ = 0;
   uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
@@ -368,8 +367,8 @@ class Regions {
   // This is the number of the last transaction that was handed to the journal.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // A block deletion must wait until the journal transaction with this number is durable. That
-  // transaction may not have started yet.
+  // `going_` is the number of the journal transaction that holds, or will hold, the latest block
+  // deletion.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;

@@ -33,8 +33,8 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// Used when the region size has changed to `to_bytes`. Assigns each block of the old region at byte
-// offset `begin` to the new region that contains it. The blocks do not move on disk.
+// Reassigns an old region's blocks to new regions after the region size has changed to `to_bytes`.
+// `begin` is the old region's byte offset. No data moves on disk.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -48,8 +48,8 @@ void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 }  // namespace
 
-// Writes the region's current block list to the journal. Deleted blocks are not in the list, so
-// their tombstones (the 'x' entries) are dropped, and new blocks can reuse their positions.
+// Writes the region's current block list to the journal. This also drops the region's tombstones,
+// which would otherwise hide new blocks that reuse the same positions.
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
   regions_[number].has_spared = false;
@@ -168,14 +168,14 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // If the transaction deleted blocks, its number is also stored in the file header. Startup can
-  // then reject an older copy of the journal, which would restore the deleted blocks.
+  // If this transaction deleted blocks, save its number in the file header. Startup uses it to
+  // reject an outdated journal, which would bring those blocks back.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
   write_done_.notify_all();
-  // The blocks that this transaction deleted from the journal can now be evicted.
+  // Wake the background thread, which may be waiting for this transaction to finish an eviction.
   common_->want_work();
 }
 
@@ -217,8 +217,8 @@ uint64_t Regions::begin_restore(const JournalTable& head) {
   const std::lock_guard lock(mutex_);
   count_from(journal_number(head, "number"));
   if (cut.differs) {
-    // The region layout has changed, so one transaction replaces all region entries. The file
-    // header is updated after that transaction.
+    // The region layout has changed, so delete the journal's old region entries. The new entries
+    // are written in the same transaction.
     for (const char* letter : {"r", "x", "u"}) note_change(letter, std::nullopt, true);
   }
   if (cut.differs || header.num_regions != regions_.size())

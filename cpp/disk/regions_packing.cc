@@ -5,9 +5,11 @@
 //   2. The remaining blocks are read back to back into a buffer, which serves reads meanwhile.
 //   3. The buffer is written to the start of the region, and the new offsets are journaled.
 //
-// The journal identifies a block by its index in the region, which compaction does not change, so
-// blocks can be deleted at any time. If the node crashes while the region is being rewritten, the
-// overwritten blocks fail their checksums and become misses.
+// Blocks may be deleted during compaction, because the journal identifies them by index, not by
+// offset.
+//
+// A crash during compaction is safe: any overwritten block fails its checksum and becomes a cache
+// miss.
 #include <algorithm>
 
 #include "disk/disks.h"

@@ -10,7 +10,7 @@ namespace {
 using Fate = DiskPlace::Fate;
 
 constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing once 1/8 of it is reclaimable.
-// One choose() call normally marks at most enough blocks for eviction to fill this many regions.
+// One choose() call normally marks at most this many regions' worth of blocks for eviction.
 constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
 
@@ -20,9 +20,9 @@ Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used :
 
 }  // namespace
 
-// NextVictims yields SSD blocks in the same eviction order that DRAM uses (eviction/victims.h). The
-// default is LRU. With the adaptive policy, blocks older than its age limits come first, then
-// blocks that it has marked evict-first, and then the rest.
+// NextVictims yields SSD blocks in eviction order, which is LRU by default. The adaptive policy
+// evicts very old blocks first, and then blocks marked evict-first. DRAM uses the same order
+// (eviction/victims.h).
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -95,7 +95,8 @@ void ReuseOrder::add(Block block) {
     sift(at->second, at->second.size() - 1, {heap_stamp(place), block});
     place.fate = Fate::kRetained;
   } catch (const std::bad_alloc&) {
-    // There is no memory for an LRU heap entry, so the block is marked for eviction instead.
+    // Adding the block to the LRU heap ran out of memory. Mark it for eviction now, because a block
+    // outside the heap would never be chosen.
     place.fate = Fate::kVictim;
     add_reclaimable(block.region, place.disk_bytes());
   }
@@ -182,8 +183,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// Returns a region in which blocks of an over-quota tenant are already marked for eviction. Marked
-// blocks still count against the quota, so they must be evicted before more are marked.
+// Returns a region that has pending evictions for an over-quota tenant. Finishing those first
+// avoids evicting more than the quota requires.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {
@@ -220,7 +221,7 @@ std::optional<uint32_t> ReuseOrder::region_over_quota(const Request& request) {
 }
 
 // Marks blocks for eviction until enough space is reclaimable. Blocks that the adaptive policy
-// wants to retain are marked only while no region has enough reclaimable space to be reused.
+// wants to retain are marked only as a last resort.
 void ReuseOrder::choose_victims(const Request& request) {
   const uint64_t target =
       std::max(regions_.size() * region_bytes_ / kReclaimableShare, region_bytes_);

@@ -50,11 +50,10 @@ class ReuseOrder {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
     uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
-    // This is the current value of the SSD tier's generation counter. A region whose
-    // `protected_until` exceeds it is chosen only as a last resort.
+    // `last_generation` is compared with each region's `protected_until`, to tell whether the
+    // region is still protected from eviction.
     uint64_t last_generation = 0;
-    // Blocks accessed since this time are not evicted to enforce a quota, because a read in
-    // progress may still need them.
+    // Quota enforcement skips blocks accessed since this time, because a read may still need them.
     Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
@@ -77,8 +76,8 @@ class ReuseOrder {
   using Heap = std::deque<Aged>;
   using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
-  // Rank is the sort key for choosing the next region to reuse. Regions passed to offer() come
-  // first. Ties go to the region with more reclaimable bytes, and then to the older one.
+  // Rank is the sort key for choosing the next region to reuse. Among eligible regions, the one
+  // with the most reclaimable bytes wins. Ties go to the oldest.
   struct Rank {
     bool offered = false;
     uint64_t reclaimable_bytes = 0, generation = 0;
@@ -104,7 +103,7 @@ class ReuseOrder {
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
   std::map<HeapKey, Heap> heaps_;  // A heap is erased as soon as it becomes empty.
-  // For each namespace, this set lists the regions in which it may have blocks marked for eviction.
+  // This set holds the (namespace, region) pairs that may have blocks marked for eviction.
   std::set<std::pair<const std::string*, uint32_t>> with_victims_;
   std::set<Rank> ranks_;  // Every region is always in this set, so updates never allocate.
   std::vector<std::set<Rank>::iterator> rank_of_;  // rank_of_[r] is region r's entry in ranks_.

@@ -52,8 +52,8 @@ bool read_number(const char* name, uint64_t least, uint64_t most, uint64_t* numb
   return false;
 }
 
-// Counts the pod's GPUs regardless of CUDA_VISIBLE_DEVICES, because engines that each see only one
-// GPU still share the pod's CPUs.
+// Counts all GPUs in the pod, so that its CPUs can be divided among them. CUDA_VISIBLE_DEVICES is
+// ignored, because it hides the GPUs of other engines in the pod.
 unsigned gpus_of_pod() {
   std::error_code unreadable;
   unsigned count = 0;
@@ -84,8 +84,8 @@ bool read_settings(GpuPaths* paths, std::string* error) {
 
 }  // namespace
 
-// Divides the cgroup's CPU quota among the GPUs, and leaves one CPU per GPU for the inference
-// engine. If checksum threads exceeded the quota, Linux would throttle the engine as well.
+// Returns the number of checksum threads per GPU: that GPU's share of the cgroup's CPU quota, minus
+// one CPU for the inference engine. Exceeding the quota would get the engine throttled.
 unsigned checking_threads(const HostLimits& host, unsigned gpus) {
   const unsigned share = std::max(host.cpu_quota() / std::max(gpus, 1U), 2U) - 1;
   return std::min({share, host.cpus(), kCheckers});

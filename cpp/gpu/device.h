@@ -99,13 +99,14 @@ class HostPin {
 // GpuPaths says which copy methods a GPU uses. The self-test and the KVSTORE_GPU_* environment
 // variables determine the values.
 struct GpuPaths {
-  // This is the gather/scatter CUDA kernel. If it is null, the CPU converts the blocks' layout
-  // instead, and the DRAM pool is not pinned.
+  // `kernel` is the gather/scatter CUDA kernel. If it is null, copies go through a staging buffer,
+  // and the CPU does the gathering and scattering.
   void* kernel = nullptr;
-  bool batches = false;   // The driver can submit many copies in one call.
-  bool pins = false;      // The GPU can access host memory that was pinned with cuMemHostRegister.
-  unsigned sms = 8;       // A kernel launch uses at most this many SMs.
-  unsigned checkers = 1;  // This many CPU threads compute checksums for the GPU.
+  bool batches = false;  // `batches` is true if the driver supports batched copies.
+  // `pins` is true if the GPU can access host memory pinned with cuMemHostRegister.
+  bool pins = false;
+  unsigned sms = 8;                       // A kernel launch uses at most this many SMs.
+  unsigned checkers = 1;                  // This many CPU threads compute checksums for the GPU.
   std::optional<uint64_t> pin_bytes_max;  // At most this many bytes of each pool are pinned.
   // The GPU's page tables for pinned host memory may use at most this much GPU memory.
   uint64_t pin_budget_bytes = kPinBudgetBytes;
@@ -125,9 +126,11 @@ class Device {
   Device(const Device&) = delete;
   Device& operator=(const Device&) = delete;
 
-  // This scope guard makes the GPU's CUDA context current on this thread. It also selects the
-  // relaxed capture mode, so that driver calls do not invalidate a CUDA graph that another thread
-  // is capturing. A nested guard for the same GPU makes no driver calls.
+  // This scope guard makes the GPU's CUDA context current on this thread. Nested guards for the
+  // same GPU cost nothing.
+  //
+  // The guard also selects CUDA's relaxed capture mode, so that our driver calls cannot break a
+  // CUDA graph capture on another thread.
   class Current {
    public:
     explicit Current(const Device& device);
@@ -152,8 +155,8 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Describes for the user how blocks are copied. If the gather/scatter kernel is in use, it
-  // returns its argument unchanged. Otherwise it explains why copies go through a staging buffer.
+  // Returns a description of the GPU copy path for the user. This is the text `direct` if the copy
+  // kernel is in use, and otherwise the reason why it is not.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.
@@ -167,9 +170,8 @@ class Device {
   // it returns false and sets `error`.
   bool flush_rdma_writes(std::string* error) const;
 
-  // Lends a CUDA stream to one thread, or returns null and sets `error`. Return it with
-  // give_stream(). Streams are reused because their pinned buffers are slow to allocate, and
-  // freeing a buffer blocks until the inference engine's GPU work is done.
+  // Takes a CUDA stream from a pool, or returns null and sets `error`. Return it with
+  // give_stream(). Streams are pooled because their pinned buffers are slow to allocate and free.
   std::unique_ptr<DeviceStream> take_stream(std::string* error) const;
   void give_stream(std::unique_ptr<DeviceStream> stream) const;
   // Returns the thread pool that checksums this GPU's transfers. One core cannot keep up with PCIe.

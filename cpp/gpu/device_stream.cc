@@ -8,10 +8,11 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
-// DMA replaces the copy kernel if a block's contiguous pieces average at least this size. DMA is
-// then just as fast, and takes no SMs from the model. A higher threshold applies if the driver
-// cannot batch copies, because each piece then costs a driver call.
+// Blocks whose contiguous pieces average at least this size are copied by DMA. At that size, DMA is
+// as fast as the copy kernel, and takes no SMs from the model.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
+// If the driver cannot batch copies, each piece costs a driver call, so DMA pays off only from this
+// piece size.
 constexpr uint64_t kSinglePieceBytesMin = uint64_t{1} << 20;
 // Batches are kept small, because NVIDIA driver 580 is reported to crash or hang on batches of tens
 // of thousands of copies.
@@ -40,8 +41,8 @@ std::vector<DeviceCopy> copies_of(std::span<const BlockSpan> spans, FlatStride f
 
 }  // namespace
 
-// The stream has the highest priority, so that the copy kernel gets its few SMs as soon as some of
-// the model's thread blocks finish.
+// The stream has the highest priority, so that the copy kernel does not queue behind the model's
+// kernels.
 std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const GpuPaths& paths,
                                                  std::string* error) {
   const Device::Current current(device);
@@ -58,7 +59,8 @@ std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const Gpu
 DeviceStream::~DeviceStream() {
   const Device::Current current(device_);
   const CudaDriver& driver = device_.driver();
-  // The result is ignored, because no copy is in flight afterwards even if the call fails.
+  // Wait for pending copies before freeing their buffers. An error is ignored, because it also ends
+  // those copies.
   driver.synchronize(stream_);
   driver.destroy_stream(stream_);
   for (void* const memory : {halves_[0].memory, halves_[1].memory, table_.memory}) {

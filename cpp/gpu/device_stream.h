@@ -44,11 +44,11 @@ class DeviceStream {
   // REQUIRES: no copy is in flight on this buffer.
   uint8_t* memory(size_t half, uint64_t bytes, std::string* error);
 
-  // The next three methods start asynchronous copies: copy() uses DMA, launch() uses the kernel,
-  // and move() picks one of the two. On failure they return false and set `error`, but some copies
-  // may have started.
-  // REQUIRES: the stream is idle, the destinations do not overlap, and no copy or span crosses the
-  // boundary of a HostPin.
+  // copy() starts asynchronous copies by DMA, launch() uses the kernel, and move() picks one of the
+  // two. On failure they return false and set `error`, but some copies may have started.
+  //
+  // REQUIRES: the stream is idle, the destinations do not overlap, and no copy crosses the boundary
+  // of a pinned memory range.
   bool copy(std::span<const DeviceCopy> copies, GpuFlow flow, std::string* error);
   bool move(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
   bool launch(std::span<const BlockSpan> spans, FlatStride flat, GpuFlow flow, std::string* error);
@@ -72,9 +72,8 @@ class DeviceStream {
   std::array<PinnedBuffer, 2> halves_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
-  // Buffers that were replaced by larger ones stay allocated, because freeing CUDA memory blocks
-  // until the whole GPU is idle. Each replacement doubles the size, so the old buffers together are
-  // smaller than the current one.
+  // When a buffer grows, the old one is kept here, because freeing CUDA memory blocks until the GPU
+  // is idle. Sizes double, so this at most doubles the memory use.
   std::vector<void*> outgrown_;
   std::vector<std::unique_ptr<DeviceMemory>> outgrown_tables_;
 };

@@ -2,9 +2,8 @@
 // ("flat") buffer, and converts their layout as it copies. The flat buffer is the pinned DRAM pool
 // or a staging buffer.
 //
-// Each Move struct describes one byte range of a block to copy. The range is divided into tiles,
-// and a warp copies one tile at a time. The warp accesses the flat buffer sequentially, so that it
-// fills whole PCIe packets.
+// Each byte range to copy is divided into tiles, and a warp copies one tile at a time. The warp
+// accesses host memory sequentially, to fill whole PCIe packets.
 //
 // The kernel's entry point is in gather_scatter.cu. This header is also used by host code, and has
 // no #includes, because NVRTC has no standard library. After changing the code, run make_ptx.py and
@@ -44,8 +43,8 @@ struct Divisor {
   }
 };
 
-// A Shape describes consecutive strided arrays of a block that have the same sizes and strides, but
-// different base addresses. Typically there is one such array per model layer.
+// A Shape describes a group of arrays that have the same sizes and strides, typically one per model
+// layer.
 struct Shape {
   Divisor piece_bytes;
   Divisor counts[kDims];  // The innermost dimension comes first, and unused ones have count 1.
@@ -56,7 +55,7 @@ struct Shape {
 };
 
 struct Move {
-  u64 origin;  // The block's offsets into the KV pages are relative to this GPU address.
+  u64 origin;  // `origin` is the block's base address in GPU memory.
   u64 flat;    // This is the address of the block's first byte in the DRAM pool or staging buffer.
   u32 first_byte;  // Bytes [first_byte, end_byte) of the block are copied.
   u32 end_byte;

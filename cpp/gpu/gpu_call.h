@@ -1,6 +1,5 @@
-// GpuCall holds the shared state of one put or get whose blocks are in GPU memory. Each block has a
-// pointer to the GpuCall (BlockMemory::gpu), which tells any code that handles the block that the
-// CPU must not access it directly.
+// GpuCall holds the shared state of one put or get whose blocks are in GPU memory. Each of those
+// blocks points to it through BlockMemory::gpu().
 #pragma once
 
 #include <algorithm>
@@ -30,13 +29,12 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // A put copies its data from the GPU in slices of the returned size, and checksums one slice
-  // while it copies the next. Smaller slices would need more driver calls (three per slice). Larger
-  // slices would add latency, because nothing overlaps the last slice's checksum.
+  // Returns the slice size for a put, which checksums one slice while it copies the next from the
+  // GPU. Smaller slices need more driver calls, and larger ones overlap less work.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
-  // This callback waits for the GPU work that the inference engine submitted before the put or get,
-  // and sets `*waited` if it had to block. Install it before other threads use the GpuCall.
+  // This callback waits for the inference engine's earlier GPU work, and sets `*waited` if it had
+  // to block. Set the callback before other threads use the GpuCall.
   using EngineWait = std::function<Status(bool* waited, std::string* error)>;
   void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
   // Waits for the engine's earlier GPU work, and returns whether its KV pages may now be accessed.
@@ -89,9 +87,8 @@ class CallStream {
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
     noted(stream_ != nullptr);
-    // Background pinning pauses while this counter is nonzero. A put or get is counted only while
-    // it holds a CUDA stream, so a queued put that is waiting for the engine does not delay
-    // pinning.
+    // Count this transfer as running, which pauses the background pinning of host memory. Queued
+    // transfers are not counted, so that they do not delay pinning.
     call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {

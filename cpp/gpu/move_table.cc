@@ -44,8 +44,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   if (!is_new) return known->second;
   const size_t first = shapes_.size();
   if (block.runs() == nullptr) {
-    // A contiguous block is described as one piece of the maximum size, so that contiguous blocks
-    // of any length can share one Shape.
+    // All contiguous blocks share one Shape. It is given the maximum length, so that it fits any of
+    // them.
     add_run({0, kernel::kBytesMax, {}}, first);
   } else {
     for (const StridedRun& run : *block.runs()) add_run(run, first);
@@ -53,9 +53,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   return known->second = {first, shapes_.size()};
 }
 
-// Adds a strided array to the table, and reuses the block's previous Shape if the sizes and strides
-// match. The kernel handles only kDims dimensions, so any further outer dimensions are expanded
-// into a list of base addresses.
+// Adds a strided array to the table. If it has more dimensions than the kernel supports (kDims), it
+// is split into several smaller arrays.
 void MoveTable::add_run(const StridedRun& run, size_t first_shape) {
   if (run.piece_bytes == 0) return;
   const bool follows = shapes_.size() > first_shape;

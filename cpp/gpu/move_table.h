@@ -47,8 +47,8 @@ class MoveTable {
  private:
   struct ShapeExtent {
     uint64_t end_byte;
-    // This is the bitwise OR of the Shape's lengths, strides and base addresses. Its lowest set bit
-    // is their common alignment, which limits the width of the kernel's loads and stores.
+    // `offsets` is the bitwise OR of all lengths, strides and base addresses. It gives their common
+    // alignment, which limits the width of the kernel's loads and stores.
     uint64_t offsets;
   };
   struct Shapes {

@@ -73,8 +73,7 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
     shape[i] = static_cast<int64_t>(count);
     strides[i] = static_cast<int64_t>(packed);
     if (stride < 0) {
-      // With a negative stride, a copy must still start at the lowest address, on both GPU and
-      // host.
+      // A DMA copy runs towards higher addresses, so a negative stride is flipped.
       strides[i] = -strides[i];
       base += (count - 1) * packed;
       piece.device -= (count - 1) * static_cast<uint64_t>(distance);
@@ -114,8 +113,8 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
     for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {
-    // Only the start of the block is wanted, so the precomputed whole-block copies do not apply.
-    // The GPU layout and the host layout are walked piece by piece instead.
+    // The precomputed copy list covers a whole block. For a partial block, build the list piece by
+    // piece.
     MemoryCursor device(memory, 0), host(on_host_[block], 0);
     while (bytes > 0) {
       const std::span<uint8_t> theirs = device.next(bytes);

@@ -23,8 +23,8 @@ class Packing {
   // REQUIRES: `host` has room for all blocks, and `blocks` outlives this object.
   Packing(std::span<const BlockMemory> blocks, uint8_t* host);
 
-  // Returns a strided view of each block in the staging buffer. Iterating over a view yields the
-  // same byte sequence as iterating over the block on the GPU.
+  // Returns a strided view of each block in the staging buffer, with the same logical byte order as
+  // on the GPU.
   const std::vector<BlockMemory>& on_host() const { return on_host_; }
   // Appends the DMA copies that move the start of a block between the GPU and the staging buffer.
   // `bytes` is the length to copy.

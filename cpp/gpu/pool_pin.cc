@@ -16,9 +16,9 @@ namespace kvstore {
 namespace {
 
 // Pinning host memory can block the engine's kernel launches, so the pool is pinned in chunks that
-// take only milliseconds. While the engine is busy, the thread pauses after each chunk for several
-// times as long as the chunk took.
+// take only milliseconds.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
+// While the engine is busy, the pinning thread sleeps this many times as long as it works.
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
@@ -28,13 +28,13 @@ constexpr int kPausesForCallsMax = 20;
 // Pinning host memory needs GPU memory for page tables, so it pauses while the GPU has less than
 // this much free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// The GPU memory cost of pinning a chunk is measured as the drop in free GPU memory, capped at this
-// value. A chunk needs only 64 KiB of page tables, which the driver allocates in 2 MiB units, so
-// any larger drop must come from the inference engine.
+// Pinning one chunk of host memory is assumed to use at most this much GPU memory for page tables
+// (64 KiB, allocated in 2 MiB units). If free GPU memory drops by more, the inference engine must
+// have allocated the rest.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
-// The inference engine is treated as idle once this much time has passed since its last step began.
-// A step that is still running has launched all its kernels by then, so pinning cannot delay it.
+// The inference engine counts as idle if it has started no step for this long. Pinning can then run
+// at full speed, because there are no kernel launches to delay.
 constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
 constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
@@ -88,8 +88,8 @@ struct PoolPin::Worker {
            driver.worked(driver.memory_info(&spare, &total), "report the GPU's free memory", error);
   }
 
-  // Returns whether the GPU has enough memory for the page tables of another pinned chunk. A
-  // shortage may be temporary, because the engine may free memory or another pool may be unpinned.
+  // Returns whether the GPU currently has enough memory for the page tables of another pinned
+  // chunk. A later retry may succeed.
   bool has_room(std::string* error) {
     const uint64_t budget = device.paths().pin_budget_bytes;
     if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {

@@ -1,6 +1,5 @@
-// PoolPin page-locks a node's DRAM pool for CUDA, on a background thread. It pins one chunk at a
-// time from the start of the pool, and only memory that the node has already faulted in. Chunks end
-// on 2 MiB boundaries.
+// PoolPin page-locks a node's DRAM pool for CUDA, on a background thread. It works through the pool
+// in 2 MiB-aligned chunks, as the node faults the memory in.
 //
 // Threads: the class is thread-safe.
 // Ownership: the pool stays pinned until this object is stopped or destroyed. Do that after the

@@ -12,9 +12,8 @@
 namespace kvstore {
 namespace {
 
-// The test blocks are placed in the middle of a larger buffer. If the kernel computes wrong
-// addresses, the test then sees wrong data rather than a GPU fault. A fault would destroy the CUDA
-// context, which the inference engine shares.
+// The test buffer has wide margins, so that a wrong address in the kernel does not cause a GPU
+// fault. A fault would destroy the CUDA context, which the inference engine shares.
 constexpr uint64_t kTestBytes = uint64_t{1} << 20;
 constexpr uint64_t kTestMargin = kTestBytes / 4;
 
@@ -30,8 +29,8 @@ Bytes pattern(uint64_t seed) {
   return bytes;
 }
 
-// Returns a test layout with two layers of shape (K or V, head, kernel block, token), interleaved
-// as in vLLM's KV cache.
+// Returns a two-layer test layout in which K, V, heads and tokens are interleaved, as in vLLM's KV
+// cache.
 std::shared_ptr<const BlockMemory::Runs> woven_runs(int64_t piece) {
   const std::array<int64_t, 5> shape{2, 3, 2, 7, piece};
   const std::array<int64_t, 5> strides{piece, 2 * piece, 43 * piece, 6 * piece, 1};
@@ -80,8 +79,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // With 640-byte pieces there is enough data that a warp must copy more than one tile. The other
-    // piece sizes test loads and stores of 8, 4, 2 and 1 bytes.
+    // The 640-byte case tests a copy that takes each warp several iterations. The other sizes test
+    // loads and stores of 8, 4, 2 and 1 bytes.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }
@@ -120,8 +119,8 @@ class Tester {
            (std::memcmp(staging_, bytes.data(), kTestBytes) == 0 || differs(what));
   }
 
-  // Copies the blocks to the GPU and back. Each direction is compared with a CPU reference, so that
-  // two errors cannot cancel out. Block origins are offsets into the test buffer.
+  // Copies the blocks to the GPU and back. Each direction is checked separately, so that two errors
+  // cannot cancel out. The blocks' addresses are relative to the test buffer.
   bool round_trip(uint8_t* flat, const std::vector<BlockMemory>& blocks, FlatStride stride,
                   bool by_kernel, const std::string& what) {
     Bytes on_gpu = theirs_, back(kTestBytes);
@@ -173,7 +172,7 @@ SelfTest run_self_test(const Device& device, GpuPaths* paths) {
   const Device::Current current(device);
   const auto tester = std::make_shared<Tester>(device);
   GpuPaths& tried = tester->paths = *paths;
-  // Running out of GPU memory is not fatal, because copies through a host staging buffer need none.
+  // If the test cannot allocate GPU memory, fall back to copying through a host staging buffer.
   if (!tester->allocate()) {
     paths->why_staged = tester->failure();
     return {"", tester};

@@ -11,12 +11,12 @@
 namespace kvstore {
 
 struct SelfTest {
-  std::string fatal;             // This error message is set only if even plain copies fail.
+  std::string fatal;             // `fatal` is the error message if no copy method works at all.
   std::shared_ptr<void> memory;  // This pointer keeps the test's allocations alive.
 };
 
-// Tests each copy method, and records in `paths` whether it works, or why not. If the caller has
-// disabled the copy kernel by setting `paths->why_staged`, only plain copies are tested.
+// Tests each copy method, and records the results in `paths`. If `paths->why_staged` is already
+// set, only plain copies are tested.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore

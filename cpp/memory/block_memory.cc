@@ -152,9 +152,8 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Returns the next whole pieces of the block as a 2-D array of at most `bytes_max` bytes, and
-// advances the cursor past them. The array has several rows only if the cursor was at the start of
-// a row. It has 0 rows if the cursor did not move.
+// Returns up to `bytes_max` bytes at the cursor as a strided 2-D array, and advances the cursor. If
+// the data cannot be described that way, the array has 0 rows.
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -207,13 +206,10 @@ void zero(const BlockMemory& memory) {
 
 // ---- overlap -----------------------------------------------------------------------------------
 //
-// The overlap check has four steps:
-//   1. Each strided array is simplified by sorting its dimensions and merging adjacent pieces. The
-//      result is called a Lattice.
-//   2. Each Lattice is split into Lanes, which are sequences of pieces in ascending address order.
-//   3. The lanes are sorted. Lanes with disjoint address ranges need no further check.
-//   4. Where ranges intersect, a sweep merges the lanes' pieces by address, and skips ranges that
-//      only one lane covers.
+// The overlap check has three steps:
+//   1. Simplify each strided array (Lattice), and split it into sorted lists of ranges (Lane).
+//   2. Sort the lists by start address.
+//   3. Where two lists cover the same addresses, compare their ranges one by one.
 
 namespace {
 
@@ -229,13 +225,13 @@ struct Lattice {
   uint64_t piece_bytes = 0;
   // With negative strides, the array's lowest address is this many bytes below its base address.
   uint64_t shift = 0;
-  // These dimensions nest as in an ordinary array: they are sorted by stride, and each stride is at
-  // least the total extent of the dimensions before it.
+  // `nested` holds the dimensions that are laid out as in an ordinary array, without interleaving.
+  // They are sorted by stride.
   Dims nested;
   // The dimensions in `nested` cover an address range of this many bytes.
   uint64_t nested_reach = 0;
-  // These dimensions interleave with others in memory, so the overlap check must enumerate every
-  // combination of their indices.
+  // `loose` holds the dimensions that interleave with others in memory. The overlap check must try
+  // each of their indices.
   Dims loose;
   uint64_t lanes = 1;
   bool repeats = false;  // This flag is set if the strided array is known to overlap itself.
@@ -299,7 +295,7 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
   if (lattice == nullptr) return std::nullopt;
   const auto& dims = lattice->nested;
   uint64_t rest = address - base;
-  // This becomes the next piece's offset from `base`, or stays 0 if there is no next piece.
+  // `after` is the next piece's offset from `base`, or 0 if there is no next piece.
   uint64_t after = 0;
   start = base;
   for (size_t i = dims.size(); i-- > 0;) {
@@ -316,8 +312,8 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
 
 class LaneList {
  public:
-  // Adds the blocks to the overlap check. Returns false if their layout is too complex to check, or
-  // if `refuse_repeats` is set and a block is known to overlap itself.
+  // Adds the blocks to the overlap check. Returns false if their layout is too complex. With
+  // `refuse_repeats`, it also returns false on finding a block that overlaps itself.
   bool add(std::span<const BlockMemory> blocks, uint32_t side, bool refuse_repeats) {
     lanes_.reserve(lanes_.size() + blocks.size());
     const BlockMemory::Runs* known = nullptr;
@@ -367,7 +363,6 @@ class LaneList {
 
   std::vector<Lane> lanes_;
   Arena arena_;
-  // This container owns the Lattice objects that the elements of lanes_ point to.
   std::pmr::deque<std::pmr::vector<Lattice>> lattices_{&arena_};
   size_t loose_lanes_ = 0;
 };
@@ -384,8 +379,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // Skip ahead to where the next lane starts. The skipped memory ranges end before that address,
-    // so they cannot overlap another lane.
+    // Skip the ranges that end before any other list of ranges begins, since they cannot overlap
+    // anything.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

@@ -1,6 +1,5 @@
-// BlockMemory describes where a block's bytes are in the caller's memory, as a list of strided
-// arrays ("runs"). The arrays' addresses are relative to a base address per block (its "origin"),
-// so all blocks of one tensor can share one list.
+// BlockMemory describes a block's location in the caller's memory as a base address plus a list of
+// strided arrays. All blocks of one tensor share that list, and differ only in the base address.
 //
 // Ownership: a BlockMemory only points to the memory, which the caller must keep alive.
 // Threads: any thread may read a fully built BlockMemory. A MemoryCursor belongs to one thread.
@@ -23,9 +22,8 @@ class GpuCall;
 // An array may have this many dimensions, as in Python's buffer protocol.
 inline constexpr size_t kArrayDimsMax = 64;
 
-// A StridedRun is a multi-dimensional array of contiguous pieces, each `piece_bytes` long. The last
-// dimension varies fastest. make_run() merges dimensions where it can, so a contiguous array
-// becomes a single piece with no dimensions.
+// A StridedRun is a strided array whose elements ("pieces") are `piece_bytes` long. The last
+// dimension varies fastest. A contiguous array is represented as one piece with no dimensions.
 struct StridedRun {
   struct Dim {
     uint64_t count;  // The count is always at least 2.
@@ -122,9 +120,8 @@ class MemoryCursor {
 // Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
 // as a copy destination.
 //
-// The check needs only a sort, unless blocks are interleaved in memory; its cost then grows with
-// the number of interleaved pieces. The result is exact, except that a layout with very irregular
-// strides (over a million sub-arrays to check) is assumed to overlap.
+// The overlap check costs one sort, or more if the blocks are interleaved in memory. To bound the
+// cost, a layout with over a million irregular sub-arrays is assumed to overlap.
 bool any_overlap(std::span<const BlockMemory> blocks);
 // Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);

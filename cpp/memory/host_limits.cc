@@ -86,8 +86,8 @@ std::string MemoryRoom::describe() const {
   return mib_text(available) + " available of the " + mib_text(limit) + " of " + owner;
 }
 
-// The result always includes the root of the cgroup mount. Inside a container, that root may be the
-// container's own cgroup, and the paths in /proc/self/cgroup may not exist.
+// The root cgroup is always included, because inside a container it may be the only one visible,
+// and then holds the container's limits.
 std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controller) const {
   std::vector<Cgroup> groups;
   std::ifstream file(root_ + "/proc/self/cgroup");
@@ -152,9 +152,8 @@ MemoryRoom HostLimits::cgroup_memory() const {
            : limit_in(folder + "memory.limit_in_bytes");
     if (limit >= kNoLimit) continue;
     uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
-    // Page cache that the kernel can reclaim does not count as used memory. It is measured as
-    // active_file + inactive_file, because those counters exclude shared memory, which cannot be
-    // reclaimed.
+    // Subtract the reclaimable page cache from the memory in use. The active_file and inactive_file
+    // counters are right for this, because they exclude shared memory.
     const std::string total = v2 ? "" : "total_";
     for (const std::string& cache :
          fields_in(folder + "memory.stat",
@@ -194,8 +193,8 @@ bool HostLimits::transparent_huge_pages() const {
          line.find("[deny]") == std::string::npos;
 }
 
-// CAP_IPC_LOCK lifts the mlock() limit only if the process is in the host's user namespace. The
-// process is in that namespace if its uid_map covers all user ids.
+// CAP_IPC_LOCK lifts the mlock() limit, but not inside a container's user namespace. The uid_map
+// shows whether the process is in one.
 uint64_t HostLimits::lockable_bytes() const {
   const std::string effective = fields_in(root_ + "/proc/self/status", {"CapEff:"})[0];
   const bool capable = (strtoull(effective.c_str(), nullptr, 16) >> CAP_IPC_LOCK & 1) != 0;

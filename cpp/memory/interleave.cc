@@ -25,8 +25,8 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
 struct MemoryPolicy {
   int mode = MPOL_DEFAULT;
   IdList nodes;
-  // Returns whether the NUMA policy merely restricts which nodes may be used, without spreading
-  // memory over them. vLLM sets such a policy for an engine that spans two CPU sockets.
+  // Returns whether the NUMA policy binds memory to a set of nodes without interleaving it. vLLM
+  // sets such a policy for an engine that spans two CPU sockets.
   bool only_confines() const {
     constexpr int kPreferredMany = 5;  // Headers before Linux 5.15 lack MPOL_PREFERRED_MANY.
     return mode == MPOL_BIND || mode == kPreferredMany;

@@ -26,8 +26,8 @@ class Interleave {
 
  private:
   IdList nodes_;  // An empty list leaves page placement to the kernel.
-  // This list holds the CPUs of each NUMA node. It is needed only for first-touch placement, so it
-  // is cleared if mbind() succeeds.
+  // `visit_` holds the CPUs of each NUMA node, for first-touch placement. It is empty if mbind()
+  // works.
   std::vector<IdList> visit_;
   std::string description_;
 };

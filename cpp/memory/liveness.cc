@@ -16,8 +16,8 @@ void wake_all(const LivenessWord& word) { syscall(SYS_futex, &word, FUTEX_WAKE, 
 
 }  // namespace
 
-// A failure of set_robust_list is tolerated. The kernel then does not signal the node's death
-// through the futex, and clients notice it only when the node's sockets close.
+// An error from set_robust_list is ignored, because clients still notice the node's death when its
+// sockets close.
 void LivenessMark::tie_to_this_thread(LivenessWord& word) {
   static_assert(sizeof head_ == sizeof(robust_list_head));
   entry_ = &head_;

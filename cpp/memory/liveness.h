@@ -1,12 +1,13 @@
 // Local clients detect a node's death early through a robust futex in shared memory. Waiting for
-// its sockets to close would be too slow after an OOM kill:
+// its sockets to close would be too slow after an OOM kill.
 //
-//   1. The OOM killer kills the node, whose sockets close only after all its memory is unmapped.
-//   2. Meanwhile the clients still map the node's shared memory, so none of it is freed.
+// Without early detection, one OOM kill could cause another:
+//   1. The node is killed, but its sockets take a while to close.
+//   2. Meanwhile its clients still map the shared pool, so that memory is not freed.
 //   3. Memory is still short, so the OOM killer kills another process.
 //
-// The kernel signals a robust futex before it unmaps the dying process's memory. Clients can
-// therefore free the shared pool before the OOM killer strikes again.
+// The kernel signals a robust futex early in a process's exit. Clients can therefore free a dead
+// node's shared memory before the OOM killer strikes again.
 #pragma once
 
 #include <atomic>

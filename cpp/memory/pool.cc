@@ -243,7 +243,8 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // break_large() frees the frame when it destroys the frame's last slot.
+    // Destroy the frame's slots one by one. Destroying the last one frees the frame, which ends the
+    // loop.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -269,9 +270,8 @@ uint64_t Pool::free_cells() const {
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Extends a large slot by consecutive free cells of one frame, and returns how many it added.
-// `most` is the number wanted. It uses the first free range that is long enough, or else the
-// longest.
+// Adds up to `most` consecutive free cells of a frame to a large block's slot, and returns how many
+// it added. It takes the first free range that is long enough, or else the longest.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -393,9 +393,8 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Returns whether a small block should borrow the 8 KiB cells meant for large blocks, instead of
-// claiming a new 2 MiB frame for its size class. Borrowing limits waste once a quarter of all
-// frames are only partly used. After a class has borrowed 1 MiB, it gets its own frame.
+// Returns whether to store a small block among the large blocks. This avoids dedicating a 2 MiB
+// frame to a rarely used size class when many frames are already partly empty.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -420,8 +419,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // An odd generation marks the slot as uncommitted. Adding 2 keeps it odd, and invalidates any
-  // reference that an earlier reader or writer still holds.
+  // Advance the slot's generation to invalidate old references to it. The step is 2, because the
+  // value must stay odd until the block is committed.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};

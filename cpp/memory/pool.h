@@ -1,21 +1,21 @@
 // Pool is the allocator for a node's DRAM. It divides the node's shared memory into 2 MiB frames,
 // and makes one allocation (a "slot") per block. It knows block sizes, but cannot look up keys.
 //
-// A 2 MiB frame goes through these states:
-//   1. Free: it is backed with memory, and belongs to no size class.
-//   2. Cut: it is divided into equal cells, like a slab. A small block takes one cell of its size
-//      class. A large block takes as many cells as it needs, from any frames.
-//   3. Idle: none of its cells is in use. It keeps its slots for blocks of the same size, and
-//      becomes free again when another size needs the memory.
+// A 2 MiB frame is in one of three states:
+//   1. Free: it belongs to no size class.
+//   2. Cut: it is divided into equal cells, like a slab. A small block takes one cell, and a large
+//      block takes many.
+//   3. Idle: it is still divided, but empty. Another size class may reclaim it.
 //
-// take() allocates ("grants") a slot, commit() marks its block as fully written, and free()
-// releases it at any point. A freed slot keeps its memory, and goes on the free list for its size.
-// Each slot has an increasing generation counter, which is even only while the slot is committed.
+// take() allocates a slot, commit() marks its block as fully written, and free() puts the slot on
+// the free list for its size.
+//
+// Each slot has a generation counter, as in a seqlock. It is even only while the slot holds a
+// committed block.
 //
 // Threads: the class is thread-safe. Its mutex is the innermost lock.
 // Ownership: the pool owns only its tables. The Segment owns the memory.
-// Invariants: a cell belongs to at most one slot, which audit() checks. Large blocks cannot
-// fragment the pool, because they can use any free cells, although they prefer adjacent ones.
+// Invariants: a cell belongs to at most one slot, which audit() checks.
 #pragma once
 
 #include <array>
@@ -40,9 +40,11 @@ inline constexpr SlotId kNoSlot = UINT32_MAX;
 inline constexpr uint32_t kNoFrame = UINT32_MAX;
 inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 
-// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. There are eight size
-// classes per power of two, so at most a ninth of a cell is wasted. A larger block takes a list of
-// 8 KiB cells instead, because fixed sizes could waste up to half of a 2 MiB frame.
+// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. With eight size
+// classes per power of two, at most a ninth of a cell is wasted.
+//
+// A block above 128 KiB is stored in 8 KiB cells that need not be adjacent, so large blocks waste
+// little memory and cannot fragment the pool.
 using SizeClass = uint8_t;
 inline constexpr SizeClass kNumClasses = 89;
 inline constexpr SizeClass kLargeClass = kNumClasses;
@@ -61,13 +63,13 @@ Shape shape_of(uint64_t bytes);
 // class.
 Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
-// slots_in() returns how many allocations of the given Shape fit into a number of empty frames.
-// frames_for() returns how many frames a number of such allocations needs.
+// Returns how many blocks of this shape fit into the given number of empty frames.
 uint64_t slots_in(uint64_t frames, const Shape& shape);
+// Returns how many frames are needed for the given number of blocks of this shape.
 uint64_t frames_for(uint64_t slots, const Shape& shape);
 
-// An EntryRef points from a slot back to its block's entry in the node's block table. The high bits
-// select the table's lock stripe, and the low kEntryBits bits select the entry within that stripe.
+// An EntryRef identifies an entry in the node's block table. The high bits are the lock stripe, and
+// the low kEntryBits bits are the index within that stripe.
 using EntryRef = uint32_t;
 inline constexpr EntryRef kNoEntry = UINT32_MAX;
 inline constexpr unsigned kEntryBits = 24;
@@ -96,9 +98,7 @@ class Pool {
     uint64_t generation = 0;
     Extents extents;
   };
-  // Allocates a slot for `bytes`, or returns nullopt if there is not enough free memory. To avoid
-  // many partly used frames, a small block of a rare size may be stored among the large blocks (see
-  // borrows()).
+  // Allocates a slot for `bytes`, or returns nullopt if there is not enough free memory.
   std::optional<Taken> take(uint64_t bytes);
   // Allocates a slot for each length, and stops at the first failure. Each slot is passed to the
   // `use` callback, which runs under the pool's lock.
@@ -171,8 +171,8 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // This many of the frame's cells are assigned to slots, including free slots. A frame for small
-    // blocks assigns its cells in order from the start.
+    // `num_owned` counts the frame's cells that belong to a slot, whether allocated or free. For
+    // small blocks, these are always the frame's first cells.
     uint32_t num_owned = 0;
     uint32_t num_taken = 0;           // This many of the frame's cells belong to allocated slots.
     std::unique_ptr<SlotId[]> cells;  // cells[i] is the slot that owns cell i, or kNoSlot.
@@ -197,8 +197,8 @@ class Pool {
   struct LargeSlot {
     uint32_t cells = 0;
     Extents extents;  // Adjacent cells are merged into one extent.
-    // If this slot holds a small block instead of a large one, this is the block's normal size
-    // class.
+    // A small block may be stored in a slot meant for large blocks. `borrower` is then the small
+    // block's size class.
     SizeClass borrower = kLargeClass;
   };
   struct FreeList {
@@ -264,8 +264,8 @@ class Pool {
   // Free slots for large blocks are kept in one list per size. The key is the size in cells.
   std::map<uint32_t, FreeList> free_large_;
   std::unordered_map<SlotId, LargeSlot> large_;
-  // num_borrowed_[c] is the number of 8 KiB cells that small blocks of size class c have borrowed
-  // from the frames for large blocks.
+  // num_borrowed_[c] is the memory that small size class c uses in the frames for large blocks,
+  // counted in 8 KiB cells.
   uint64_t num_borrowed_[kLargeClass + 1] = {};
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;

@@ -62,8 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // Empty frames are taken away from their size classes first, so that compaction moves blocks into
-  // partly used frames instead.
+  // Free the empty frames first. Otherwise compaction could move blocks into one of them, which
+  // would gain nothing.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

@@ -56,8 +56,8 @@ PrivateSlab::PrivateSlab(size_t bytes)
 
 PrivateSlab::~PrivateSlab() { munmap(mapping_, bytes_ + kBytes); }
 
-// Whether to use reserved huge pages is decided first. The free-memory check depends on that
-// choice, because the kernel does not count reserved huge pages as available memory.
+// Reserved huge pages are tried before free memory is checked, because the kernel does not count
+// them as available memory.
 std::unique_ptr<Segment> Segment::create(const Options& options, std::string* error) {
   if (options.bytes > uint64_t{UINT32_MAX / 2} * kFrameBytes) {
     *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
@@ -114,8 +114,8 @@ bool Segment::fits(std::string* error) {
     return true;  // Huge pages are never swapped out, so the mlock() limit does not apply.
   }
   if (options_.grow) {
-    // Even a pool that grows on demand is capped at the host's total memory, because its metadata
-    // is allocated up front for the maximum size.
+    // Cap the pool's maximum size at the host's total memory, because metadata for that size is
+    // allocated up front.
     if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
       add_notice("warning", pool + " cannot grow beyond the host's " + mib_text(total));
       num_frames_ = static_cast<uint32_t>(total / kFrameBytes);
@@ -243,8 +243,8 @@ unsigned Segment::populating_threads() const {
   return static_cast<unsigned>(std::clamp<uint64_t>(bytes() / kBytesPerPopulatingThread, 1, cpus));
 }
 
-// Memory is faulted in only 2 MiB per system call. While such a call runs, all other threads of the
-// process block in mmap(), and therefore possibly in malloc().
+// Each system call faults in only 2 MiB, because a longer call would stall other threads in mmap()
+// and malloc().
 bool Segment::populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error) {
   std::vector<std::string> errors(count);
   helpers.run(count, false, [&](size_t i) {

@@ -1,10 +1,11 @@
 // A Segment is a node's shared memory: one memfd for block data, and one for the slot headers.
 //
-// Threads: after create(), only the memory's contents change. populate() may run while frames that
-// are already populated are in use. Only a slot's owner writes its header (see pool.h).
-// Ownership: the segment owns both descriptors and both mappings. A forked child inherits neither
+// Threads: after create(), only the memory's contents change. populate() may run while the pool is
+// in use. Only a slot's owner writes its header (see pool.h).
+//
+// Ownership: the segment owns both memfds and their mappings. A forked child inherits neither
 // mapping.
-// Invariants: the data memfd cannot be resized, and no other process can map the headers writable.
+// Invariants: the data memfd cannot be resized, and other processes cannot write the slot headers.
 #pragma once
 
 #include <algorithm>
@@ -35,17 +36,18 @@ struct SlotHeader {
 };
 static_assert(sizeof(SlotHeader) == 64);
 
-// SegmentTail is stored at the very end of the memfd that holds the slot headers, so a client can
-// compute its offset from the memfd's size.
+// SegmentTail is stored at the end of the slot headers' memfd, so a client can locate it from the
+// file size.
 struct SegmentTail {
   LivenessWord liveness;
-  // `num_needs` is a reference count that keeps the pool's memory alive after the node dies. If the
-  // count is zero when the node dies, a client frees the memory, and all clients discard any data
-  // that they read from the pool afterwards.
+  // `num_needs` is a reference count on the pool's memory. When the node dies, clients free that
+  // memory at once if the count is zero. Any read still in progress then fails.
   //
-  // A reference to the pool's memory is held by each leased prefix hit, each zero-copy view, each
-  // client too old to know this counter, and a clean stop or warm restart. A pool on reserved huge
-  // pages always holds one, because touching a freed huge page can raise SIGBUS.
+  // Leased prefix hits and zero-copy views each hold a reference to the pool's memory. The node
+  // also takes one for older clients, for a clean shutdown and for a warm restart.
+  //
+  // A pool on reserved huge pages is never freed early, because a client that touched a freed huge
+  // page could get SIGBUS.
   std::atomic<uint32_t> num_needs;
 };
 
@@ -78,9 +80,8 @@ class Segment {
   // may change the CPU affinity of the calling thread and of the `helpers` threads.
   bool populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error);
   unsigned populating_threads() const;  // Returns a suitable thread count for populate().
-  // While populating the pool, call shortage() once per this many frames, and stop if it reports a
-  // lack of memory. populate() cannot detect that itself: running out of memory triggers the OOM
-  // killer instead of an error.
+  // While populating the pool, call shortage() at intervals of this many frames. Without that
+  // check, running out of memory would trigger the OOM killer.
   static constexpr uint32_t kFramesPerCheck = 16;
   std::string shortage() const;
 
@@ -124,9 +125,8 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Splits bytes [first, end) of a block into contiguous pieces, none of which spans two of the
-// block's separately checksummed parts. Calls use(part_index, piece, is_last_piece_of_part) for
-// each.
+// Calls use(part_index, piece, is_last_piece_of_part) for each contiguous piece in bytes [first,
+// end) of a block. Pieces are also split at checksum boundaries.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {

@@ -58,9 +58,8 @@ inline uint64_t seed_of(std::string_view digest) {
   return seed | 1;
 }
 
-// Returns a hash for sampling keys. To sample one key in 2^n, take the keys whose hash starts with
-// n zero bits. The hash is the same in every process and for every rank, and is cheap enough to
-// compute for each key of a prefix match.
+// Returns a cheap hash for sampling keys. It is the same in every process and for every rank, so
+// they all sample the same blocks.
 inline uint64_t lot_of(const BlockKey& key) {
   const auto words = std::bit_cast<std::array<uint64_t, 4>>(key.bytes);
   const uint64_t folded = words[0] ^ std::rotl(words[1], 17) ^ std::rotl(words[2], 41) ^
@@ -76,9 +75,10 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// For a sample of one in 2^kLongShift keys, an eviction is remembered longer than usual. The
-// fingerprints of the sampled keys have kLongBit set.
+// One in 2^kLongShift keys is sampled, and its eviction record is kept longer than those of other
+// keys.
 inline constexpr unsigned kLongShift = 5;
+// This bit is set in the fingerprint of a sampled key.
 inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
 
 // Returns a block's 64-bit fingerprint. It ignores the rank in the key, so all ranks get the same

@@ -12,12 +12,12 @@ namespace {
 
 static_assert(std::endian::native == std::endian::little, "integers are hashed in host byte order");
 
-// Each kind of key is hashed with its own tag, so that different kinds cannot collide. The tag is
-// kept to 16 bytes for speed: the hash input for a plain 16-token block is then 112 bytes, and
-// SHA-256 processes up to 119 bytes in just two compression steps.
+// Each kind of key is hashed with its own tag, so that different kinds cannot collide.
 constexpr std::string_view kBlockTag = "kvstore.block.v1";
 constexpr std::string_view kIdTag = "kvstore.ident.v1";
 constexpr std::string_view kTextTag = "kvstore.text.v1";
+// For speed, the hash input for 16 tokens must fit into two SHA-256 blocks (119 bytes plus
+// padding).
 static_assert(kBlockTag.size() + kChainBytes + sizeof(uint32_t) * 17 <= 119);
 // For speed, the hash input for a prefix id must fit into one SHA-256 block (55 bytes plus
 // padding).

@@ -47,11 +47,12 @@ inline uint64_t chain_id(const BlockKey& last, size_t depth) {
   return mix(hash_key(last, 0) + depth) | 1;
 }
 
-// Computes one key per full block of tokens. Each hash includes the previous one, so a key
-// identifies the whole prefix. `parent` is the hash of the preceding block, or the namespace's root
-// hash. `extra` optionally holds further hash input for each block, already length-prefixed.
-// REQUIRES: block_tokens > 0; keys.size() == tokens.size() / block_tokens; `extra` is empty or as
-// long as `keys`.
+// Computes one key per full block of tokens. Each hash includes the previous one, starting from
+// `parent`, so a key identifies the whole prefix. For a prompt's first block, `parent` is the
+// namespace's root hash.
+//
+// `extra` is either empty, or holds one length-prefixed string of additional hash input per block.
+// REQUIRES: block_tokens > 0, and keys.size() == tokens.size() / block_tokens.
 void chain_keys(const ChainHash& parent, std::span<const uint32_t> tokens, size_t block_tokens,
                 std::span<const std::string_view> extra, Shard shard, std::span<BlockKey> keys);
 

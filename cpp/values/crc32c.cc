@@ -133,15 +133,13 @@ Three three_in_turn(const ThreePieces& pieces, size_t bytes) {
 
 constexpr size_t kLineBytes = 64;
 
-// The input is checksummed as three parallel ranges ("lanes") of up to 341 cache lines (21 KiB)
-// each, so inputs of 2-16 KiB need only one pass. Shorter lanes (5-16 KiB) made 1 MiB copies 5-20%
-// slower, and 32 KiB lanes would suffer from 4K aliasing (see lane_lines()).
+// The input is checksummed as three parallel ranges of up to this many cache lines (21 KiB) each.
+// Ranges of 5-16 KiB were 5-20% slower, and 32 KiB ranges suffer from 4K aliasing.
 constexpr size_t kLaneLinesMax = 341;
 static_assert(kLaneLinesMax % 64 > 8 && kLaneLinesMax % 64 < 56);
 
-// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. Each entry is
-// divided by x^33, because the instructions that do the multiplication (a carry-less multiply, then
-// CRC32) introduce an extra factor of x^33.
+// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. The entries are
+// divided by x^33, to cancel a factor that the hardware multiplication adds.
 constexpr auto kShifts = [] {
   std::array<uint32_t, 2 * kLaneLinesMax + 1> shifts{};
   const uint32_t line = power_of_x(8 * kLineBytes);
@@ -246,19 +244,19 @@ KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
 
 #if defined(__x86_64__)
 
-// Copies of at least this size use non-temporal stores. On Zen 3, those were 1.05x as fast as
-// ordinary stores for 2 KiB copies, 1.25x for 4 KiB and 1.4x for 64 KiB (1.6x with a cached
-// source). Ordinary stores win only if the target is in the CPU cache too (1.7x for 4 KiB, 1.1x for
-// 64 KiB), which is rare in a large pool.
+// Copies of at least this size use non-temporal stores. On Zen 3, the speedup over ordinary stores
+// was 1.05x at 2 KiB, 1.25x at 4 KiB and 1.4-1.6x at 64 KiB.
+//
+// Ordinary stores beat non-temporal ones (by 1.1-1.7x) only if the target is already in the CPU
+// cache, which is rare in a large pool.
 constexpr size_t kStreamBytesMin = 2048;
 
 // The copy loop prefetches this many bytes ahead; anything from 256 to 1024 performed alike.
 // Without prefetching, copies at random addresses were 10-25% slower (measured without huge pages).
 constexpr size_t kPrefetchBytes = 512;
 
-// The copy loop splits its input into three ranges. If they are no longer than this, prefetching
-// within them does not help, so the loop prefetches the memory after the input, which is usually
-// copied next. That sped up consecutive copies of 4 and 16 KiB by 1.5x.
+// Short copies prefetch the memory after their input, which is usually copied next. That made 4-16
+// KiB copies 1.5x faster. A copy is short if each third of it is at most this size.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {
@@ -284,18 +282,17 @@ KVSTORE_COPY_TARGET inline __m256i load32(const uint8_t* from) {
   return _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
 }
 
-// Returns the length, in cache lines, of the three ranges that are checksummed in parallel. It
-// avoids lengths near a multiple of 4 KiB, where 4K aliasing makes loads wait for unrelated stores.
-// Ranges of 32 KiB ran ten times slower on large numpy arrays, which are misaligned by 16 bytes.
+// Returns how many cache lines each of the three parallel CRC streams covers. Lengths near a
+// multiple of 4 KiB are avoided, because 4K aliasing made them up to ten times slower.
 inline size_t lane_lines(size_t bytes) {
   const size_t lines = std::min(bytes / (3 * kLineBytes), kLaneLinesMax);
   const size_t phase = lines % 64;
   return lines > 32 && (phase < 8 || phase > 56) ? lines - 16 : lines;
 }
 
-// The checksum is computed from the same register that is stored, so it matches the copy even if
-// another thread modifies the source. This is also faster than loading the data twice: 1.3x for
-// copies of 1 MiB, and over 10x under 4K aliasing.
+// Each word is loaded once for both the copy and the checksum, so the two match even if another
+// thread modifies the source. This is also 1.3x faster than loading it twice, or 10x under 4K
+// aliasing.
 template <bool streaming, int locality>
 KVSTORE_COPY_TARGET uint64_t copy_lanes(uint64_t sum, uint8_t* to, const uint8_t* from,
                                         size_t lines) {
@@ -357,8 +354,8 @@ KVSTORE_COPY_TARGET uint32_t copy_avx(uint32_t crc, uint8_t* to, const uint8_t* 
     to += step, from += step, bytes -= step;
   }
   if constexpr (streaming) {
-    // The remaining cache lines also use non-temporal stores, because an ordinary store would first
-    // read the line from memory.
+    // Copy the leftover cache lines with non-temporal stores, because an ordinary store would first
+    // read each line from memory.
     for (; bytes >= kLineBytes; to += kLineBytes, from += kLineBytes, bytes -= kLineBytes) {
       const __m256i first = load32(from);
       const __m256i second = load32(from + 32);
@@ -391,9 +388,8 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// This is the CRC folding step. It multiplies each 128-bit part of a cache line by x^(512 * lines).
-// XORing the result into the data that many cache lines later leaves the checksum unchanged.
-// kShifts explains why 33 is subtracted from the exponents.
+// Performs one CRC folding step: it shifts a cache line forward by `lines` cache lines, so that it
+// can be XORed into the data there. See kShifts for the constant 33.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
   constexpr int64_t kEarly = power_of_x(512 * lines + 64 - 33),

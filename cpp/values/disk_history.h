@@ -1,15 +1,14 @@
-// DiskHistory lets masters detect an outdated copy of a disk, such as a restored snapshot. Each
-// time a node starts, it appends a random "run" id to the disk's journal. The masters remember each
-// disk's "position": its latest run id and journal transaction number. For example:
+// DiskHistory lets masters detect a disk that was restored from an old snapshot. Each node process
+// adds a random id to a history on the disk, and the masters remember the latest id.
 //
-//   1. A disk is copied. Its history lists one node process, A.
-//   2. Process B starts on the original disk, and the masters record that B has used it.
+//   1. A snapshot of a disk is taken.
+//   2. Node process B starts. Its id is recorded on the disk and by the masters.
 //   3. B deletes a block, and stops.
-//   4. Process C starts on the copy. The copy's history lacks B, so the masters reject it, and the
-//      deleted block cannot reappear.
+//   4. The snapshot is restored. It lacks B's id, so the masters reject the disk, and the deleted
+//      block cannot reappear.
 //
-// A disk copy made while a node was running is detected too, because its journal ends at a lower
-// transaction number than the masters have recorded.
+// The masters also remember each disk's latest journal transaction number. This lets them detect a
+// snapshot that was taken while the node was running.
 #pragma once
 
 #include <algorithm>
@@ -19,9 +18,8 @@
 namespace kvstore {
 
 struct DiskPosition {
-  // This special history entry means that the disk was emptied at startup. An empty disk cannot
-  // hold outdated blocks, so the masters always accept it. The entry is removed before new blocks
-  // are written.
+  // This history entry tells the masters that the disk was emptied at startup, so it cannot hold
+  // outdated blocks. It is removed before new blocks are written.
   static constexpr uint64_t kEmptied = 0;
   uint64_t run = 0;  // This random id identifies one node process that used the disk.
   // This is the number of the last journal transaction that the node process wrote.
@@ -31,15 +29,15 @@ struct DiskPosition {
 };
 
 struct DiskHistory {
-  // A disk's history lists at most this many node processes. Later ones share the last entry.
+  // A disk's history stops growing at this many entries, one per node restart.
   static constexpr uint32_t kRunsMax = 1024;
-  // When a disk's history is trimmed, this many recent entries are kept. Masters that were restored
-  // from a backup know only an older entry, and would otherwise reject the disk.
+  // Trimming a disk's history keeps this many entries, so that masters restored from an older
+  // backup still recognize the disk.
   static constexpr uint32_t kRunsKept = 32;
   uint64_t disk = 0;  // `disk` is the disk's id, as returned by Tier::ids().
   // The list has one entry per node process that used the disk, oldest first. It is never empty.
   std::vector<DiskPosition> runs;
-  // This id identifies the masters' member list in which the disk was last registered
+  // `membership_id` identifies the cluster membership list that the disk last joined
   // (master/member_records.h).
   uint64_t membership_id = 0;
 

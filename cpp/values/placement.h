@@ -25,8 +25,8 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// A node's eviction age is how long an unused block survives there. A put uses the local node if
-// that node's eviction age is at least this fraction of the highest in the cluster.
+// A put uses the local node if unused blocks survive there at least 80% as long as on the best node
+// in the cluster.
 inline constexpr double kAgeShare = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
@@ -53,12 +53,12 @@ struct Candidate {
   uint64_t epoch = 0;
   uint64_t capacity_bytes = 0;
   uint64_t host = 0;
-  bool suspect = false;  // The node has stopped reporting to the master, or is being drained.
+  bool suspect = false;  // `suspect` is true if the node is unresponsive or is being drained.
   NodeLoad load{};
-  bool slow = false;  // The caller has observed that the node is slow.
+  bool slow = false;  // `slow` is true if the caller has found the node to be slow.
 
-  // Returns how long an unused block survives on this node; higher is better. A node with free
-  // space gets the highest value, followed by a node that can evict blocks of over-quota tenants.
+  // Returns how long an unused block survives on this node. The result is infinite if the node has
+  // free space, and very large if it can evict over-quota blocks instead.
   double age() const {
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
@@ -67,14 +67,13 @@ struct Candidate {
   }
 };
 
-// A node's fair share of puts is proportional to its capacity. Nodes with free space get at most
-// this multiple of their share. Otherwise a new, empty node would attract all puts and overload its
-// NIC.
+// A node with free space gets at most this multiple of its fair share of puts (by capacity).
+// Otherwise a new, empty node would attract all puts and overload its NIC.
 inline constexpr double kFreeShareFactor = 2;
 
-// Keeps nodes with free space from getting more puts than kFreeShareFactor allows, by ranking them
-// last for a pseudo-random fraction of keys. A node is exempt if it is the only one on the caller's
-// host.
+// Keeps nodes with free space from attracting all puts, by treating them as full for a fraction of
+// the keys (see kFreeShareFactor). The caller's local node is exempt, unless its host has several
+// nodes.
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -92,8 +91,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// Steers a put away from nodes that could make room only by evicting blocks that the adaptive
-// policy wants to retain. Such a node is ranked last, unless no other node has more room.
+// Steers a put away from nodes that would have to evict blocks that the adaptive policy wants to
+// retain. If all nodes would have to, the one with the most room is preferred.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -121,8 +120,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    // Nodes that use wire protocol version 1 do not report how soon they evict blocks. Ranking by
-    // eviction age would send them no puts, so it is turned off.
+    // Do not rank by eviction age if some nodes cannot report it (wire protocol version 1), because
+    // they would get no puts.
     if (any_unknown && !any_local) by_age_ = false;
   }
 
@@ -151,9 +150,9 @@ class PlacementRule {
   double local_ = -1;
 };
 
-// Ranks all nodes for a put whose first new block is `key`, and returns their indices, best first.
-// Replicas go to the first few nodes. Healthy nodes come before slow ones, and unresponsive or
-// draining ones come last. Among healthy nodes, every host appears once before any appears twice.
+// Returns the indices of all nodes, ordered from best to worst for storing `key`. Slow and
+// unresponsive nodes come last. The first nodes are on different hosts if possible, because they
+// receive the replicas.
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);

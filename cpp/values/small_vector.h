@@ -1,6 +1,6 @@
-// SmallVector stores up to N trivially copyable elements inline, without allocating. It is used for
-// a block's short lists of memory ranges and checksums, whose allocation took a sixth of the time
-// for a batch of 4 KiB blocks. Moving a SmallVector invalidates pointers to its elements.
+// SmallVector stores up to N trivially copyable elements inline. This avoids per-block allocations,
+// which took a sixth of the time for 4 KiB blocks. Moving a SmallVector invalidates pointers to its
+// elements.
 #pragma once
 
 #include <algorithm>
@@ -87,8 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
-// A node reports block changes to the master in one list per lock stripe of its table. A put's
-// blocks spread over all stripes, so each list is usually short.
+// StripeItems lists the changes in one lock stripe of a node's block table. The list is usually
+// short, because keys are spread over many stripes.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

@@ -13,11 +13,11 @@
 namespace kvstore {
 
 struct TierReader {
-  // A Target is memory into which the tier may read a block directly. The read may overwrite all of
-  // `pieces`, even beyond the block's length. The tier keeps `owner` alive until the I/O completes,
-  // which may be after read() has returned.
+  // A Target is the destination memory for reading one block. The read may overwrite all of it,
+  // even beyond the block's length.
   struct Target {
     std::vector<std::span<uint8_t>> pieces;
+    // `owner` keeps the memory alive until the I/O completes, even if read() has timed out.
     std::shared_ptr<void> owner;
   };
   enum class Result : uint8_t {

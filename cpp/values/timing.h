@@ -1,9 +1,8 @@
 // This file defines the fixed timeouts and intervals that clients, nodes and masters use when they
 // communicate. User-configurable ones are defined elsewhere.
 //
-// The user sets each operation's overall deadline. The timeouts in this file cut an attempt short
-// only so that another server or network path can be tried. Purely local polling intervals are
-// defined next to the loops that use them.
+// The user sets each operation's overall deadline. The timeouts in this file end a single attempt
+// earlier, so that another server or network path can be tried.
 // Threads: any thread may read the values, because they are constant outside tests.
 #pragma once
 
@@ -16,18 +15,18 @@ struct SessionTiming {
   // The first handshake needs several round trips, so it may take this long even if the client's
   // timeout_s is shorter.
   Nanos connect = 5'000 * kMillisecond;
-  // This is the minimum timeout for background reconnects and health probes. It is shorter than for
-  // the first connection, because these attempts are retried.
+  // Background reconnects and health probes get at least this timeout. It can be short, because
+  // they are retried.
   Nanos reconnect = 1'000 * kMillisecond;
   // A handshake moves on to the next master or network path after this long, if there is one.
   Nanos next_address = 1'000 * kMillisecond;
   // A client waits this long after a failed handshake. The backoff doubles with each failure.
   Nanos first_backoff = 10 * kMillisecond;
-  // After a request times out, the client keeps trying the node for at least this long before it
-  // trips the circuit breaker, because the node may only be busy.
+  // After a request times out, the client waits at least this long before it opens the circuit
+  // breaker, because the node may only be busy.
   Nanos silence = 100 * kMillisecond;
-  // Sending the message that releases a read lease may block for at most this long. After that, the
-  // message is queued and sent later.
+  // Releasing a read lease blocks for at most this long. After that, the release is queued and sent
+  // later.
   Nanos goodbye = 100 * kMillisecond;
   // Before it unmaps a dead node's pool, a client waits up to this long for running copies to
   // finish.
@@ -42,8 +41,8 @@ struct SessionTiming {
 
 // This struct holds the timings for a client's calls.
 struct CallTiming {
-  // When a client has to wait for a node, for example for free space, it sends repeated requests
-  // that each wait this long. The operation can be cancelled between them.
+  // A long wait on a node, such as for free space, is split into requests of this length, so that
+  // it can be cancelled.
   Nanos room_slice = 50 * kMillisecond;
   // If a put has reserved its memory before the deadline, it gets this much extra time to finish.
   Nanos late_commit = 200 * kMillisecond;
@@ -51,8 +50,7 @@ struct CallTiming {
   Nanos scan = 10'000 * kMillisecond;
   // `copy` is the minimum timeout for a transfer whose caller has set no deadline.
   Nanos copy = 30'000 * kMillisecond;
-  // If a prompt's earlier blocks are still being saved, the save of its next blocks waits up to
-  // this long for them.
+  // A save waits up to this long for the same prompt's earlier blocks to be saved first.
   Nanos save_order = 50 * kMillisecond;
   // Loads take priority over saves, but delay a save by at most this long, so that it cannot
   // starve.
@@ -63,31 +61,31 @@ struct CallTiming {
 struct ClusterTiming {
   // A call that is waiting for a node or a replica polls at this interval.
   Nanos cluster_retry = 10 * kMillisecond;
-  // If a normally fast master does not answer within this time, the client asks the nodes directly.
+  // A lookup waits at least this long for the master before it asks the nodes directly, unless the
+  // lookup's timeout is very short.
   Nanos master_turn = 50 * kMillisecond;
   // If clearing a namespace fails on one master, the client waits this long before it tries the
   // next, because a leader election may be in progress.
   Nanos next_master = 50 * kMillisecond;
-  // A client switches to another master if its current one is out of date. Two such switches are at
-  // least this far apart.
+  // After switching away from an out-of-date master, a client waits this long before it switches
+  // again.
   Nanos master_stay = 500 * kMillisecond;
   // After a master failover, the new master may not know all nodes yet. For up to this long, a
   // client queries the missing nodes directly.
   Nanos master_doubt = 60'000 * kMillisecond;
   // Cached block locations expire after this long, so that clients discover new replicas.
   Nanos location_ttl = 1'000 * kMillisecond;
-  // A client sends the keys of a long prompt prefix to a node once, and then refers to them by an
-  // id. After this long, the client looks the prefix up again, and the node forgets an unused id.
+  // A node caches the keys of a long prompt prefix for this long, so that the client need not send
+  // them with every put.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // With adaptive eviction, puts that extend a long prompt refresh the last-access times of its
-  // earlier blocks this often. The interval is shorter than the time for which new blocks are
-  // protected from eviction.
+  // While a long prompt is being saved, its earlier blocks are touched this often, so that adaptive
+  // eviction keeps protecting them as new blocks.
   Nanos chain_stamp = 2'000 * kMillisecond;
-  // A client caches how full each node is. Once that data is this old, the next lookup at the
-  // master also refreshes it. Large clusters use a longer interval.
+  // A client asks the master how full the nodes are at most this often, as part of a lookup. Large
+  // clusters use a longer interval.
   Nanos load_ttl_min = 50 * kMillisecond;
-  // A client caches how full each node is. Once that data is this old, a put sends the master an
-  // extra request to refresh it.
+  // Before a put, a client asks the master how full the nodes are if its cached answer is older
+  // than this.
   Nanos load_ttl_max = 1'000 * kMillisecond;
   // After the master reports that no node has room, the client waits this long before asking again.
   Nanos no_room_pause = 5 * kMillisecond;
@@ -114,8 +112,7 @@ struct NetworkTiming {
   Nanos path_rest = 250 * kMillisecond;
   // A network path's backoff is reset once the path has worked for this long.
   Nanos path_healed = 30'000 * kMillisecond;
-  // If several network paths share one NIC, the client checks this often whether another NIC has
-  // become available.
+  // A client checks this often whether it can spread its connections over more NICs.
   Nanos nic_choice = 10'000 * kMillisecond;
   // A network path's measured throughput is forgotten after this long. Otherwise a path that was
   // once slow would get no traffic, and would never be measured again.
@@ -160,14 +157,14 @@ struct ServerTiming {
   // A put waits up to this long for the master to index the new blocks. After that it returns with
   // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // The put_report timeout is extended by two round trips to the master, but by no more than this.
-  // put_report + put_report_far must be below late_commit.
+  // A put waits up to this much longer than put_report for a distant master, to allow for network
+  // latency. The sum must be below late_commit.
   Nanos put_report_far = 145 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
   Nanos pin_report = 100 * kMillisecond;
-  // This is the minimum timeout for the SSD reads of a pin or prefetch request. Clients older than
-  // wire protocol version 4 send no timeout of their own.
+  // A pin or prefetch request gets at least this long to read from the SSD, even if the client
+  // sends no timeout.
   Nanos ssd_promote = 750 * kMillisecond;
 };
 
@@ -187,17 +184,16 @@ struct MemberTiming {
   // An idle node still reports to the master this often, because the master can send commands only
   // in its replies.
   Nanos orders_poll = 100 * kMillisecond;
-  // A node recounts its blocks this often. If the master uses wire protocol version 1, an idle node
-  // also reports at this interval.
+  // A node refreshes its block counts this often. This is also the heartbeat interval for masters
+  // on wire protocol version 1.
   Nanos heartbeat = 500 * kMillisecond;
-  // A node disconnects if a master does not answer its report within this time. The master may have
-  // been replaced, so that its host name now resolves to another address.
+  // A node reconnects if a master does not answer within this time, because the master may have
+  // moved to another address.
   Nanos report = 3'000 * kMillisecond;
   // A stopping node waits only this long for the reply to its final report.
   Nanos leave = 200 * kMillisecond;
-  // A node that has had no reply from a master for this long stops serving objects written by
-  // upsert, because they may have been overwritten elsewhere. The value must be below
-  // MasterTiming::settling and --suspect-s.
+  // A node that is cut off from the masters for this long stops serving upserted objects, because
+  // they may be out of date. The value must be below MasterTiming::settling and --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
   // During a warm restart, a helper process keeps the DRAM pool alive. It must answer the node
   // within this time.
@@ -205,8 +201,7 @@ struct MemberTiming {
   // Nodes relay prefix-match statistics from one master to another. Statistics that could not be
   // forwarded within this time are dropped.
   Nanos relay_ttl = 1'000 * kMillisecond;
-  // Standby masters forward the prefix matches that they serve to the leader. The leader may
-  // therefore learn of a request up to this long after the request's blocks were stored.
+  // If a standby master serves a prefix match, the leader may learn of it up to this much later.
   Nanos relay_delay = 2'000 * kMillisecond;
   // A node falls back to LRU if the master sends no new adaptive eviction plan for this long.
   Nanos plan_ttl = 2'000 * kMillisecond;
@@ -233,12 +228,11 @@ struct CopyTiming {
   // A node closes the connections over which it fetches replicas once they have been idle this
   // long.
   Nanos pull_idle = 2'000 * kMillisecond;
-  // A replica that arrives more than this long after it was requested is rejected. Tombstones,
-  // which stop late replicas from reviving deleted blocks, therefore need not be kept forever.
+  // A node rejects a replica that takes longer than this to arrive. This limits how long it must
+  // keep the tombstones of deleted blocks.
   Nanos copy_ttl = 30'000 * kMillisecond;
-  // A node reports block accesses to the master, which forwards them to the block's other replicas.
-  // After a put, the node delays that report this long, so that the client can write those replicas
-  // first.
+  // After a put, a node waits this long before it propagates the access time to the block's other
+  // replicas, because the client may still be writing them.
   Nanos replica_wait = 1'000 * kMillisecond;
   // Accesses to a block are propagated to its other replicas at least this often.
   Nanos use_period_max = 60'000 * kMillisecond;
@@ -255,20 +249,20 @@ struct CopyTiming {
 struct MasterTiming {
   // A new master gives nodes this long to join before it treats its index as complete.
   Nanos settling = 3'000 * kMillisecond;
-  // A node that has not reported for this long is marked as absent, and block deletions stop
-  // waiting for it. The value lets a deletion finish within 30 s.
+  // Block deletions stop waiting for a node that has been unresponsive for this long, so that they
+  // finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // Block deletions eventually stop waiting for an unresponsive node. This long before that, the
-  // master stops directing readers to the node, so that nobody reads a deleted block. The value
-  // must exceed location_ttl + master_tick.
+  // The master stops sending readers to an unresponsive node this long before deletions start to
+  // skip that node. Readers could otherwise see deleted blocks. The value must exceed location_ttl
+  // + master_tick.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
   Nanos idle_namespace = 5'000 * kMillisecond;
   // A master checks this often for nodes that have stopped reporting.
   Nanos master_tick = 250 * kMillisecond;
-  // If the master's periodic checks are more than this far apart, the master itself was paused.
-  // That time is not counted towards the nodes' timeouts.
+  // If the master's periodic checks are more than this far apart, the master assumes that it was
+  // paused itself. The pause does not count towards the nodes' timeouts.
   Nanos tick_gap = 1'000 * kMillisecond;
   // If the master process was paused for this long, its index may be outdated. It then gives the
   // nodes time to report again, as it does after startup.
@@ -277,14 +271,15 @@ struct MasterTiming {
   Nanos slow_node_ttl = 30'000 * kMillisecond;
   // A client that cannot reach a node reports this to the master at most once per this interval.
   Nanos complaint_pause = 1'000 * kMillisecond;
-  // The master marks a node as unreachable once clients have reported failures to reach it for this
+  // The master marks a node as unreachable once clients have been failing to reach it for this
   // long. The value must exceed the time that a client needs to reconnect.
   Nanos unreachable_after = 3'000 * kMillisecond;
   // A client's report that a node is unreachable expires unless it is repeated within this time.
   Nanos complaint_ttl = 20'000 * kMillisecond;
   // The "recent" cache hit statistics cover a window of this length.
   Nanos recent_period = 300'000 * kMillisecond;
-  // A restarting node can postpone the re-replication of its blocks by at most this long.
+  // The master waits at most this long for a restarting node before it re-replicates the node's
+  // blocks.
   Nanos restart_max = 600'000 * kMillisecond;
   // If blocks still lack replicas after a round of re-replication, the master retries after this
   // backoff.
@@ -302,8 +297,8 @@ struct MasterTiming {
   // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
   // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A report can reach the master up to this long after its node has stopped. Only a report that
-  // arrives later than that proves that the node is still running.
+  // A stopped node's last report may still be in transit for this long. A report within that time
+  // does not prove that the node is running.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -314,14 +309,15 @@ struct EtcdTiming {
   // A request to etcd times out after this long, which leaves time to try another etcd member
   // before the lease expires.
   Nanos request = 1'500 * kMillisecond;
-  // A dead leader is replaced when its etcd lease of this length expires. etcd takes whole seconds.
+  // This is the TTL of the leader's etcd lease, after which a dead leader is replaced. It must be a
+  // whole number of seconds.
   Nanos lease = 5'000 * kMillisecond;
   // A leader relies on its lease for only this long, which leaves a margin for clock drift.
   Nanos leads = 4'000 * kMillisecond;
   // A master treats the state that it has read from etcd as current for this long.
   Nanos holds = 2'000 * kMillisecond;
-  // A master is considered out of date if it lists fewer nodes than another master, and that lasts
-  // this long. Brief differences are normal, because a node joins each master separately.
+  // A master counts as out of date once it has known fewer nodes than another master for this long.
+  // Brief differences are normal while nodes join.
   Nanos behind = 2'500 * kMillisecond;
 };
 
@@ -342,7 +338,7 @@ inline constexpr Timing kDefaultTiming;
 // A stalled control connection must switch network paths before the client's health check times
 // out.
 static_assert(kDefaultTiming.network.control_stall < kDefaultTiming.session.maintenance_idle);
-// During a put, the node's wait for the master must end before the client's wait for the node.
+// During a put, the node must give up on the master before the client gives up on the node.
 static_assert(kDefaultTiming.server.put_report + kDefaultTiming.server.put_report_far <
               kDefaultTiming.call.late_commit);
 // Every running node must have time to join a new master before that master treats its index as
@@ -351,7 +347,8 @@ static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling)
 // A partitioned node must stop serving upserted objects before a new master lets clients overwrite
 // them.
 static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
-// Clients must stop reading from an unresponsive node before block deletions stop waiting for it.
+// Clients must stop reading from an unresponsive node before deletions skip it, or they could read
+// deleted blocks.
 static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master_tick <
                   kDefaultTiming.master.fence &&
               kDefaultTiming.master.fence < kDefaultTiming.master.absence);
@@ -369,8 +366,7 @@ static_assert(kDefaultTiming.master.complaint_pause < kDefaultTiming.master.comp
 static_assert(kDefaultTiming.network.rdma_probe < kDefaultTiming.network.rdma_node_probe);
 // A leader steps down before etcd can elect another one.
 static_assert(kDefaultTiming.etcd.leads < kDefaultTiming.etcd.lease);
-// If one etcd server does not answer, the leading master must have time to renew its lease on
-// another.
+// If one etcd server does not answer, the leader must have time to renew its lease on another.
 static_assert(kDefaultTiming.etcd.sync + 2 * kDefaultTiming.etcd.request <
               kDefaultTiming.etcd.leads);
 

@@ -80,9 +80,8 @@ struct HashKey {
   size_t operator()(const BlockKey& key) const { return hash_key(key, 0); }
 };
 
-// A batch lookup prefetches block entries this many keys ahead, and hash buckets twice as far
-// ahead. Going further does not help: a CPU has only about twenty loads in flight, and prefetches
-// beyond the first missing key are wasted.
+// A batch lookup prefetches this many keys ahead, with two loads per key. More would not help,
+// because a CPU has only about twenty loads in flight.
 inline constexpr size_t kPrefetchAhead = 10;
 
 // TierKind says in which tier a node stores a block. The values are part of the wire protocol.
@@ -119,8 +118,8 @@ inline constexpr Nanos kMillisecond = 1'000'000;
 
 // A Stamp is a block's last-access time, which orders blocks for eviction (policy/policy.h).
 using Stamp = uint64_t;
-// The high bits of a Stamp hold the access time. This many low bits encode the block's position in
-// its prompt.
+// This many low bits of a Stamp encode the block's position in its prompt. The remaining bits hold
+// the access time.
 inline constexpr unsigned kDepthBits = 16;
 
 // BlockRecord is the metadata that a lower tier, such as the SSD, stores with each block.
@@ -136,7 +135,8 @@ struct BlockRecord {
   std::string text;  // `text` is the original text of a string key, and is empty for other keys.
   Stamp used = 0;
   uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
-  // The block was pinned against eviction when its node stopped, and the pin survives the restart.
+  // `kept` is true if the block has a persistent pin, which protects it from eviction across
+  // restarts.
   bool kept = false;
 };
 
@@ -149,13 +149,13 @@ struct RecordUse {
 
 // EvictionClass is the adaptive policy's eviction hint for a block (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// PlanTerms holds the limits of an adaptive eviction plan: when the plan expires, and how old a
-// block must be to be evicted ahead of all others.
+// PlanTerms holds the expiry time and the block age limits of an adaptive eviction plan.
 struct PlanTerms {
   Nanos until = 0;
-  Stamp horizon = 0;  // Plain LRU would already have evicted blocks last accessed before this time.
-  // Blocks last accessed before this time are too old for the adaptive policy to track, so they are
-  // evicted first even if they are marked kRetain.
+  // `horizon` is the last-access time of the oldest block that plain LRU would still hold.
+  Stamp horizon = 0;
+  // Blocks last accessed before this time are evicted first, because the adaptive policy no longer
+  // tracks them. This overrides a kRetain hint.
   Stamp retained_since = 0;
 };
 
@@ -164,15 +164,15 @@ struct PlanTerms {
 struct NodeLoad {
   // This is false for nodes on wire protocol version 1, which do not report their load.
   bool known = false;
-  Nanos eviction_age = 0;  // The node's next eviction victim was last accessed this long ago.
+  // `eviction_age` is the time since the next block to be evicted was last accessed.
+  Nanos eviction_age = 0;
   // If this is nonzero, the node need not evict anything, so `eviction_age` is treated as infinite.
   uint64_t free_bytes = 0;
   bool draining = false;
-  // Once the SSD tier is full, an unused block survives on it for this long. That also holds for
-  // replicas copied from other nodes, whatever the tier's admission policy.
+  // `ssd_age` is how long an unused block survives on the SSD tier. It is 0 until the tier is full.
   Nanos ssd_age = 0;
-  // Tenants are over their quotas by this many bytes in total. The excess is evicted first,
-  // regardless of age.
+  // `excess_bytes` is the total by which tenants exceed their quotas. Those bytes are evicted
+  // first.
   uint64_t excess_bytes = 0;
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
   // `spare_bytes` is how much more the node can store without evicting a block that the adaptive

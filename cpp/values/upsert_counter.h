@@ -1,24 +1,27 @@
 // An upsert counter lets a node detect that objects were overwritten while it was unreachable. It
-// is needed if the masters keep no persistent list of nodes. The counter is stored as the version
-// number of an empty helper namespace, so it is persisted like any other namespace version.
+// is needed if the masters keep no persistent list of nodes.
 //
-//   1. Nodes A and B have counter 0, and B becomes unreachable.
-//   2. A client sees that the node list has changed. Before its next upsert, it raises the counter
-//      to 1, 2 and then 3 on all listed nodes, so A sees every value.
-//   3. B returns, and its counter jumps to 3. The jump shows that B may have missed upserts, so B
-//      drops the namespace's objects. With three increments, B sees a jump even if an earlier,
-//      failed increment had left it at 1.
+// The upsert counter is stored as the version number of an empty helper namespace, because
+// namespace versions are already persistent.
 //
-// A node that cannot reach a master cannot find out whether it has missed upserts. It therefore
-// stops serving every namespace that has an upsert counter.
+//   1. Node B becomes unreachable while the counter is 0.
+//   2. Before its next upsert, a client increments the counter three times on the other nodes.
+//   3. B returns, and sees the counter jump from 0 to 3. Skipped values mean that B may have missed
+//      upserts, so it drops the namespace's objects.
+//
+// The counter is incremented three times because an earlier, failed attempt may have left a node at
+// 1. That node must still see a skipped value.
+//
+// A node that cannot reach a master may be missing upserts. It therefore stops serving all
+// namespaces that use upsert.
 #pragma once
 
 #include <string>
 
 namespace kvstore {
 
-// Given a namespace's digest, returns the digest of the helper namespace that stores its upsert
-// counter. Applying the function twice gives the original digest.
+// Maps a namespace's digest to the digest of the helper namespace that stores its upsert counter,
+// and vice versa.
 inline std::string upsert_counter_of(std::string digest) {
   for (char& byte : digest) byte = static_cast<char>(~byte);
   return digest;

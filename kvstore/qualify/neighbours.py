@@ -13,7 +13,7 @@ from typing import Any, Final
 
 _Work = Callable[[], object]
 _ROUNDS: Final = 3
-# The repeat count is fixed, because all ranks must run the same number of all-reduces.
+# The number of runs is fixed, because all ranks must run the same number of all-reduces.
 _REPEATS: Final = 200
 _SIDE: Final = 8192  # The test matrix has the hidden size of Llama-70B.
 _DECODED_TOKENS: Final = 64

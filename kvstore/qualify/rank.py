@@ -35,7 +35,7 @@ _POLL_S: Final = 0.001
 
 
 class _Pages:
-    """A rank's GPU memory viewed as pages of one KV layout, with its own store connection."""
+    """Saves and loads a rank's GPU memory as KV pages, over its own store connection."""
 
     def __init__(self, rank: Rank, layout: str, address: str, transport: str) -> None:
         layers, shape, strides = LAYOUTS[layout]
@@ -128,7 +128,7 @@ class Rank:
 
     def self_test(self) -> dict[str, str]:
         """Runs the GPU self-test, and returns each feature's failure reason, or "" if it works."""
-        # The first copy allocates GPU memory, so copy now to keep that out of later measurements.
+        # Do a warm-up copy, so that its one-time GPU allocations do not skew later measurements.
         byte = DeviceBytes(self.memory, (1, 1), (1, 1), self.gpu.stream)
         _core.Pages([[byte]], 1, None).move_unchecked(self._scratch.ctypes.data, False)
         return _core.test_device(self.number)
