@@ -4,7 +4,7 @@ import sys
 
 try:
     from kvstore.cli.main import main
-except KeyboardInterrupt:  # Imports are slow enough for Ctrl-C to arrive here.
+except KeyboardInterrupt:  # Exit without a traceback on Ctrl-C during the import.
     sys.exit(130)
 
 if __name__ == "__main__":

@@ -32,8 +32,8 @@ _SHOWN_NAME_MAX = 32
 def resolve_keys(
     spec: BlockSpec, keys: KeysLike
 ) -> tuple[npt.NDArray[np.uint8], int, list[str | bytes]]:
-    """Returns a tuple: the keys as an (n, 32) array, their namespace version (0 for the current
-    one), and the original strings if the caller passed strings as keys.
+    """Returns (key array, namespace version, key strings). Version 0 means the current version. The
+    list of strings is empty unless the caller passed strings as keys.
     """
     if isinstance(keys, Keys):
         if keys.namespace_id not in (None, spec.namespace_id):
@@ -103,9 +103,7 @@ def fixed_length(spec: BlockSpec, block_bytes: int | None) -> int:
 
 
 def sources(spec: BlockSpec, blocks: Any, count: int, skip_blocks: int) -> _core.Buffers:
-    """Validates the blocks passed to a put, and returns their buffers. If there are fewer blocks
-    than keys, the error message suggests `skip_blocks`.
-    """
+    """Validates the blocks passed to a put, and returns their buffers."""
     try:
         return buffers_of(spec, blocks, count, writable=False)
     except InvalidArgument as error:
@@ -133,10 +131,7 @@ def _too_few(message: str) -> bool:
 
 
 def check_shape(spec: BlockSpec, blocks: Any) -> None:
-    """Raises SpecMismatch if a block has the expected number of axes but the wrong shape.
-
-    Arrays with fewer axes are not checked. The last axis may count bytes instead of elements.
-    """
+    """Raises SpecMismatch if a block has the right number of axes but the wrong shape."""
     expected = spec.block_shape
     if expected is None:
         return

@@ -56,7 +56,7 @@ def as_int(value: Any) -> Any:
         return value
     try:
         return operator.index(value)
-    except TypeError:  # A float array has an __index__ method too, but calling it raises TypeError.
+    except TypeError:  # A float array has __index__, but cannot be converted to an int.
         return value
 
 
@@ -81,7 +81,7 @@ def parse_bytes(value: int | str, name: str) -> int:
         if found is None or found[2].lower() not in _UNITS:
             raise InvalidArgument(f'{name}={value!r} is no size; write "512MiB", "4GiB" or an int')
         amount = float(found[1]) * 2.0 ** _UNITS[found[2].lower()]
-        # The amount is capped because it may be infinite, which int() rejects.
+        # Cap the amount first, because int() raises on infinity.
         value = int(amount) if amount <= _DRAM_MAX else _DRAM_MAX + 1
     if isinstance(value, bool) or not isinstance(value, int):
         raise InvalidArgument(f'{name}={value!r} is no size; write "512MiB", "4GiB" or an int')
@@ -105,7 +105,7 @@ def parse_seconds(value: float, name: str, *, zero: bool = False) -> float:
     value = as_int(value)
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise InvalidArgument(f"{name}={value!r} is no number of seconds")
-    # Checking the range before float() rejects both NaN and ints too large for a float.
+    # Check the range first, because float() overflows on a huge int. NaN fails this check.
     if not 0 <= value <= _SECONDS_MAX or (value == 0 and not zero):
         least = "0" if zero else "more than 0"
         raise InvalidArgument(f"{name}={show(value)}; use {least} to {_SECONDS_MAX} seconds")
@@ -165,9 +165,8 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Returns how many of the `wanted` connections fit within the open-file limit, after raising
-    that limit as far as allowed. Some file descriptors are held back, so that a full server can
-    still accept a connection to explain its refusal.
+    """Lifts the open-file limit to its maximum, and returns `wanted`, capped to fit that limit.
+    Some descriptors are kept in reserve, so that a full server can still send new clients an error.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -215,8 +214,8 @@ def bearer(token: bytes) -> str:
 
 
 def _without_mark(saved: bytes) -> bytes:
-    """Converts a token file saved as UTF-16 or with a byte-order mark to plain UTF-8. A binary
-    token that merely starts like such a file is returned unchanged.
+    """Converts a token file's text to UTF-8 without a byte-order mark. Binary tokens are returned
+    unchanged.
     """
     if len(saved) > _TOKEN_BYTES_MAX:
         return saved

@@ -47,7 +47,7 @@ SOURCES: Final = {  # This table maps each source of a prompt's KV to its descri
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# Lookups may exceed the engines' own token counts by this factor, since those counts arrive later.
+# Engines report token counts late, so the store's count may exceed theirs by up to this factor.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
@@ -151,8 +151,8 @@ class NamespaceDemand:
 
 @dataclass(frozen=True, slots=True)
 class CurvePoint:
-    """Estimates the hit ratio at `factor` times the current capacity. The ratio may still rise
-    while `filled` is false, because the simulated cache is still warming up.
+    """The estimated hit ratio at `factor` times the current capacity. `filled` is false while the
+    simulated cache is still warming up.
     """
 
     factor: float
@@ -163,10 +163,10 @@ class CurvePoint:
 
 @dataclass(frozen=True, slots=True)
 class LiveCurve:
-    """Estimates the hit ratio as a function of capacity. The curve is empty until matched blocks
-    have been stored.
+    """Estimates the hit ratio as a function of capacity.
 
-    held_blocks: how many matched blocks the current capacity holds.
+    points: the estimates; empty until some of the requested blocks have been stored.
+    held_blocks: the current capacity, in blocks.
     blocks, window_s: how many blocks were requested, and over what time.
     sample: the simulation uses one in this many keys.
     real_hit_ratio: the share of the requested blocks that the store had.
@@ -231,8 +231,8 @@ class Demand:
 
     @property
     def hit_ratio(self) -> float | None:
-        """Returns the share of `tokens` that was found, excluding failed reads. It is None before
-        the first match.
+        """Returns the fraction of looked-up tokens that were hits, or None before the first lookup.
+        Failed reads count as misses.
         """
         return hit_ratio_of(self.counted)
 
@@ -272,8 +272,8 @@ class Demand:
         return _sum_of([space.recent for space in self.namespaces])
 
     def split_models(self) -> Iterator[tuple[NamespaceDemand, NamespaceDemand]]:
-        """Yields pairs of namespaces in use that have the same tenant and model name, but cannot
-        share blocks. The first of each pair is the model's busiest namespace.
+        """Finds models whose cache is split over several namespaces of one tenant. Yields (the
+        model's busiest namespace, another of its namespaces).
         """
         by_model = defaultdict(list)
         for space in sorted(self.namespaces, key=lambda each: -each.tokens):
@@ -293,8 +293,8 @@ def _sum_of(parts: Sequence[Recent]) -> Recent:
 
 
 def _split(period_s: float, prompts: Mapping[str, int], matched: int, found: int) -> Recent:
-    """Builds the token counts for one period. If the store saw lookups for far more tokens than the
-    engines reported, the excess is attributed to clients that do not report their token counts.
+    """Builds the token counts for one period. If the store counted far more tokens than the engines
+    reported, the excess is assumed to come from clients that send no reports.
     """
     reported = sum(prompts.values())
     unsplit = matched - reported if matched > _MATCHED_PER_REPORTED_MAX * reported else 0
@@ -306,10 +306,8 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns the fraction of prompt tokens served by the engines' own caches, the fraction served
-    by the store, and whether the store's fraction may include engine cache hits. Returns None if no
-    engine has reported. The fractions cover the whole uptime, to be comparable with the hit ratio
-    curve.
+    """Returns (engine hit ratio, store hit ratio, is_mixed) since startup, or None if no engine has
+    reported. `is_mixed` is true if the store's ratio may include hits in the engines' own caches.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -497,7 +495,7 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # With a salt and a tenant token our namespace gets another id, so find it by its fields.
+    # The server may list our own namespace under a different id, so exclude it by its fields.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:
@@ -506,8 +504,8 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
 
 
 # ---- engine settings behind a namespace ----------------------------------------------------------
-# Adding engine settings to a namespace's description would change all its block keys.
-# A connector publishes its engine's settings as the description of a separate, empty namespace.
+# Engine settings are not added to the BlockSpec, because that would change all block keys.
+# To publish its engine's settings, a connector opens an extra namespace whose spec lists them.
 # Only a short digest of each setting's value is sent, because some values are secret.
 
 _FACTS_MODEL: Final = "kvstore facts"
@@ -524,9 +522,8 @@ class _FactsSpec(BlockSpec):
 
 
 def facts_spec(spec: BlockSpec, facts: Mapping[str, str]) -> BlockSpec:
-    """Returns the spec of an empty namespace that publishes an engine's settings (`facts`). Its
-    description holds the id of the engine's real namespace (`spec`) and a hash of each setting. If
-    that gets too long, the last settings are hashed together.
+    """Packs a hash of each engine setting into a BlockSpec, so that a connector can publish the
+    settings by opening that namespace. If they do not all fit, the last settings share one hash.
     """
     pairs = list(facts.items())
     while True:

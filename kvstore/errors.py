@@ -29,7 +29,7 @@ class KvstoreError(Exception):
 
 
 class InvalidArgument(KvstoreError, ValueError):
-    """An argument is wrong, and nothing was done. The message has its value and the remedy."""
+    """An argument is invalid, and the call had no effect. The message says how to fix it."""
 
 
 class SpecMismatch(InvalidArgument):
@@ -41,7 +41,7 @@ class BlockTooLarge(InvalidArgument):
 
 
 class StaleKeys(KvstoreError):
-    """The namespace was cleared after these keys were made; make them again with `store.keys`."""
+    """These keys were computed before the last `clear()`; recompute them with `store.keys`."""
 
 
 class StoreClosed(KvstoreError):
@@ -61,8 +61,8 @@ class LeaseRevoked(KvstoreError):
 
 
 class ViewsRefused(KvstoreError):
-    """Zero-copy views already hold `view_fraction` of the pool, or the transport does not support
-    them; use `read`.
+    """Zero-copy views are unavailable; use `read` instead. Either the transport does not support
+    them, or the `view_fraction` limit has been reached.
     """
 
 
@@ -87,8 +87,8 @@ class CannotListen(KvstoreError):
 
 
 class DiskUnavailable(KvstoreError):
-    """The SSD tier cannot use a folder: it lacks space or permission, or another store has it.
-    `remove` and `clear` raise this if the journal cannot be written, so a restart may undo them.
+    """An SSD folder is full, not writable, or in use by another store. If `remove` or `clear`
+    raises this, the deletion was not persisted, and the blocks may reappear after a restart.
     """
 
 

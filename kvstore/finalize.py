@@ -33,8 +33,8 @@ class Finalizer:
 
 
 class _AfterHandlers:
-    """An `atexit` handler whose destructor runs the pending finalizers. They thus run after all
-    other exit handlers, but before the interpreter is torn down.
+    """Runs the pending finalizers after all `atexit` handlers. It does so in its destructor,
+    because `atexit` frees its handlers only after calling all of them.
     """
 
     def __call__(self) -> None:

@@ -21,9 +21,9 @@ _TO_THE_END = (1 << 64) - 1
 class Match:
     """Describes the cached prefix at the time of a lookup. `with match as hit` leases its blocks.
 
-    blocks: the length of the prefix, after the skipped blocks.
-    by_node: the length that each node holds, by its address ("local" in an embedded store), the
-        longest first. The prefix may continue from node to node, and be longer than any of these.
+    blocks: the number of cached blocks, not counting skipped ones.
+    by_node: maps each node's address ("local" in an embedded store) to the prefix length on that
+        node, longest first. The whole prefix can be longer, because it may span several nodes.
     on_disk: how many of its blocks must first be read from an SSD.
     answered: False if no server could be reached, which counts as a miss.
     """
@@ -58,10 +58,10 @@ class Match:
 
     @property
     def tokens(self) -> int:
-        """Returns the prefix length in tokens. The value is meaningless if the keys are names."""
+        """Returns the prefix length in tokens. This is meaningless for string keys."""
         return self.blocks * self._spec.block_tokens
 
-    # Type checkers would accept any attribute name if they could see __getattr__.
+    # Hide __getattr__ from type checkers, so that they still flag misspelled attributes.
     if not TYPE_CHECKING:
 
         def __getattr__(self, name):
@@ -96,8 +96,8 @@ class Match:
 
 
 class Hit:
-    """Holds leased blocks, whose memory is not reused until the hit is closed. A hit is a context
-    manager, and may have fewer blocks than the prefix match found if some were evicted since.
+    """A context manager that holds read leases on cached blocks, so that their memory is not
+    reused. It may hold fewer blocks than the prefix match found, if some were evicted in between.
 
     held: None while the hit is open; afterwards, whether the lease was still valid at the close.
     """
@@ -183,9 +183,9 @@ class Hit:
         return [Status(code) for code in self._leases.verify()]
 
     def ticket(self) -> bytes:
-        """Returns a 16-byte ticket that another client of the same pool, node or cluster can pass
-        to `Store.redeem` to lease these blocks. The ticket is valid as long as this lease, and
-        works across processes unless the store is embedded.
+        """Returns a 16-byte ticket that lets another client lease these blocks with `Store.redeem`.
+        The ticket is valid until this lease ends. An embedded store's tickets work only within its
+        process.
         """
         return self._leases.ticket()
 
@@ -199,11 +199,12 @@ class Hit:
 
     def _leave(self, *, quiet: bool) -> bool:
         for view in self._views:
-            with contextlib.suppress(BufferError):  # An array may still be using the view.
+            # release() raises if an array still uses the view.
+            with contextlib.suppress(BufferError):
                 view.release()
         self._views = []
         self.held = self._leases.release()
-        # memoryview.release() does not detect live slices of a view, so ask the C++ core.
+        # Slices of a memoryview outlive its release(), so check whether any are still open.
         alive = self._leases.num_exported()
         if alive and not quiet:
             raise BufferError(

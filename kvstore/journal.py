@@ -39,7 +39,7 @@ CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
 # At startup, the journal is passed to the C++ core in chunks of about this size.
 _PIECE_BYTES: Final = 1 << 20
-# Restoring the SSD tier uses at most this many threads (or one per disk), due to lock contention.
+# More threads than this would only contend for locks while restoring the SSD tier.
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
 # Journal entries that describe a region of the SSD have keys with one of these prefixes.
@@ -62,7 +62,7 @@ _R = TypeVar("_R")
 
 
 class Journal:
-    """Writes the journals of a node's SSD tier until the last store that uses them is closed."""
+    """Persists the index of a node's SSD tier, in one journal per disk."""
 
     def __init__(
         self, node: _core.Node, say: Callable[[str], None], *, needed: bool = True
@@ -73,7 +73,7 @@ class Journal:
         self._node = node
         self._hear = say
         self._users = 0
-        # The lock guards _users. It is reentrant, as a GC finalizer may call `leave` under it.
+        # The lock guards _users. It is reentrant because a GC finalizer may also take it.
         self._lock = threading.RLock()
         self._over = False
         self._folders = [Path(folder).absolute() for folder in node.ssd_folders()]
@@ -101,7 +101,7 @@ class Journal:
             self._users -= 1
             if self._users > 0:
                 return
-        # Garbage collection may run this on a journal thread, which cannot join itself.
+        # A thread cannot join itself, so a journal thread must close from a new thread.
         if threading.current_thread() in self._threads:
             threading.Thread(target=self.close, name="kvstore-close").start()
         else:
@@ -117,7 +117,7 @@ class Journal:
         self._node.ssd_wake()
         for thread in self._threads:
             thread.join(CLOSE_S)
-        # If a thread is stuck on a hung disk, the files that it uses must stay open.
+        # Close the files only if all threads have exited; one may be stuck on a hung disk.
         if not any(thread.is_alive() for thread in self._threads):
             for table in self._tables.values():
                 table.close()
@@ -184,7 +184,7 @@ class Journal:
             if not sources:
                 return
             count = max(len(sources), min(_core.usable_cpus(""), _RESTORERS_MAX))
-            # The ExitStack joins these threads before closing the LMDB transactions they read.
+            # The ExitStack joins these threads before it closes their LMDB transactions.
             try:
                 for done in [_start(stack, work, n % len(sources)) for n in range(count)]:
                     done.result()
@@ -232,9 +232,10 @@ def _write(table: lmdb.Environment, changes: list[Change]) -> str:
 
 
 def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
-    """Opens a journal, and returns its LMDB environment and its disk-wide entries (None if the
-    journal is damaged). Raises DiskUnavailable if the file is truncated or the disk is nearly full,
-    because accessing the memory-mapped file could then cause SIGBUS.
+    """Opens a journal, and returns (LMDB environment, disk metadata or None if corrupt).
+
+    Raises DiskUnavailable if the file is truncated or the disk is nearly full, because LMDB could
+    then crash with SIGBUS.
     """
     try:
         path.mkdir(mode=0o700, exist_ok=True)
@@ -254,8 +255,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """Extends the journal file to the size of LMDB's memory map. LMDB may count pages as used
-    without ever writing them, so our truncation check could otherwise reject an intact file.
+    """Extends the journal file to the size of LMDB's memory map. LMDB may leave its last pages
+    unwritten, which would make an intact file look truncated.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -285,17 +286,15 @@ def _is_cut(file: Path) -> bool:
 
 
 def _hash(key: bytes, value: bytes) -> int:
-    """Returns an entry's contribution to the journal's checksum. For the block list of an SSD
-    region, only the key is hashed. The list has its own checksum, so damage to it loses one region
-    instead of the whole disk.
+    """Hashes one entry for the journal's checksum. Block lists are left out because they have their
+    own checksums, so one corrupt list does not invalidate the whole journal.
     """
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
 
 def _checked_head(reading: lmdb.Transaction) -> Head | None:
-    """Verifies the journal's checksum, and returns the disk-wide entries (those not tied to an SSD
-    region), or None on a mismatch. LMDB verifies nothing itself, and a damaged or lost entry could
-    bring back removed blocks.
+    """Verifies the journal's checksum, and returns the disk's metadata, or None on a mismatch. LMDB
+    has no checksums of its own, and a corrupt journal could bring back removed blocks.
     """
     head, total, cursor = {}, 0, reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -325,8 +324,8 @@ def _start(stack: contextlib.ExitStack, work: Callable[[_A], _R], argument: _A) 
 
 
 def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, memoryview]]:
-    """Yields the journal entries whose keys begin with `letter`. It scans from the start instead of
-    seeking, because a seek depends on B-tree data that the journal's checksum does not cover.
+    """Yields the journal entries whose keys begin with `letter`. It scans instead of seeking,
+    because a corrupt B-tree could make a seek skip entries unnoticed.
     """
     cursor = reading.cursor()
     for key in map(bytes, cursor.iternext(values=False)):
@@ -335,8 +334,8 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """Yields the journal entries of all SSD regions in chunks. Regions are restored in groups of
-    `step`, so a chunk always holds whole groups.
+    """Yields the journal's entries in chunks. Chunks are split only at multiples of `step` SSD
+    regions, because that many regions must be restored together.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
@@ -366,7 +365,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # Deleting by prefix also works for single keys, as no key is a prefix of another.
+            # Delete all entries with this prefix. A complete key matches only itself.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

@@ -27,7 +27,7 @@ EXTRA_BYTES_MAX: Final = 1 << 20
 ID_MAX: Final = (1 << 64) - 1
 
 _SALT_TAG: Final = b"kvstore.salt.v1"
-# Python hashes this prefix into XXH3 block keys; it must match the one in cpp/values/chain.cc.
+# This tag is hashed into block keys, and must match the one in cpp/values/chain.cc.
 _BLOCK_TAG: Final = b"kvstore.block.v1"
 
 TokenIds = Sequence[int] | npt.NDArray[Any] | Any
@@ -41,13 +41,12 @@ Extra = Sequence[bytes | Sequence[bytes] | None]
 
 
 class Keys:
-    """An immutable sequence of block keys. Each key has 28 bytes of hash and 4 bytes for the rank
-    and world size.
+    """An immutable sequence of 32-byte block keys. `keys[i]` is a `BlockKey`; `keys[a:b]`,
+    `keys[mask]` and `keys[[i, j]]` are Keys. `np.asarray(keys)` is an (n, 32) uint8 array.
 
-    `version` is the namespace's version when the keys were made, and a put refuses them if the
-    namespace has been cleared since. Stores of another namespace refuse the keys too, unless they
-    were made from bytes or an array and so have no `namespace_id`. `keys[i]` is a `BlockKey`;
-    `keys[a:b]`, `keys[mask]` and `keys[[i, j]]` are Keys; `np.asarray(keys)` is (n, 32) uint8.
+    Keys remember their namespace and its `version`. A put refuses keys that were computed before
+    the last `clear()`. A store refuses keys of another namespace. Keys built from raw bytes or an
+    array have no `namespace_id`, so they work in any namespace.
     """
 
     __slots__ = ("_array", "_namespace_id", "_version")
@@ -174,10 +173,10 @@ def make_keys(
 
 
 def keys_from_ids(spec: BlockSpec, ids: TokenIds, *, version: int = 0) -> Keys:
-    """Returns keys for ids (0 to 2^64 - 1), each of which identifies a block and its whole prefix.
+    """Converts unsigned 64-bit block ids, such as an engine's own block hashes, to keys. Each id
+    must identify a block together with its whole prefix.
 
-    This suits traces, and engines that have already hashed their blocks. The keys always use
-    SHA-256, and never equal keys made from tokens or names.
+    The keys always use SHA-256, and never collide with keys made from tokens or strings.
     """
     keys = _core.id_keys(spec.root, _row("id", ids, np.uint64), spec.rank, spec.world_size)
     return Keys(keys, version, spec.namespace_id)
@@ -245,7 +244,8 @@ def _integers(what: str, values: Any, highest: int) -> npt.NDArray[Any]:
         raise InvalidArgument(f"{what}s are a {kind}; pass a list or array of integers")
     try:
         given = np.asarray(values)
-    except (TypeError, ValueError, RuntimeError) as error:  # A GPU tensor raises here, for example.
+    # NumPy cannot convert some inputs, such as GPU tensors.
+    except (TypeError, ValueError, RuntimeError) as error:
         raise InvalidArgument(f"{what}s are a {kind} that numpy cannot read: {error}") from None
     if given.ndim == 0:  # NumPy turns None, a number or an iterator into a 0-D array.
         raise InvalidArgument(f"{what}s are a {kind}; pass a list or array of integers")
@@ -254,7 +254,7 @@ def _integers(what: str, values: Any, highest: int) -> npt.NDArray[Any]:
     if given.dtype.kind in "iu":
         bad = np.flatnonzero((given < 0) | (given > highest))
     else:
-        bad = np.arange(given.size)  # A non-integer dtype is accepted only if the array is empty.
+        bad = np.arange(given.size)  # With a non-integer dtype, every element is invalid.
     if bad.size:
         value = given[bad[0]]
         value = value.item() if isinstance(value, np.generic) else value

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def look_for_ucx() -> None:
-    """Tells the C++ core where the UCX library of the pip extra `[ucx]` is installed. That build
-    lacks RDMA, so it is only used if the system has no UCX.
+    """Tells the C++ core where to find the pip-installed UCX library. That build lacks RDMA, so it
+    is used only if the system has no UCX.
     """
-    # UCX logs to stdout by default, where it would mix with the program's output.
-    # If UCX is already loaded, setting UCX_LOG_FILE would only cause an unused-variable warning.
+    # Send UCX's log to stderr, so that it does not mix with the program's output.
+    # Set UCX_LOG_FILE only before UCX is loaded; afterwards it would just trigger a warning.
     if b"/libucs" not in Path("/proc/self/maps").read_bytes():
         os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")
@@ -37,13 +37,14 @@ def make_node(
     daemon: object = None,
     claim_pool: Callable[[], list[int]] | None = None,
 ) -> tuple[_core.Node, Journal | None]:
-    """Creates a storage node, either for an embedded store or for a server.
+    """Creates a storage node, and restores its SSD tier if it has one.
 
-    The node's settings are read by name from `options`, and from `daemon`, which holds the options
-    of `kvstore node`. An SSD tier is restored from its journal, and the `say` callback runs when a
-    disk fails. In a cluster, restored blocks are served only after a master has reported the clears
-    that the node missed. `claim_pool` returns the file descriptors of a pool preserved for a warm
-    restart, which the node closes.
+    `daemon` holds the options of `kvstore node`, or None for an embedded store. The `say` callback
+    reports disk failures. In a warm restart, the `claim_pool` callback returns the file descriptors
+    of the previous process's memory pool, and the node takes ownership of them.
+
+    In a cluster, restored blocks are served only after a master has reported which namespaces were
+    invalidated while the node was down.
     """
     given = {
         name: getattr(source, name)

@@ -31,7 +31,7 @@ def follow_notices() -> None:
 
 def _follow() -> None:
     while True:
-        # The thread polls, because a daemon thread must not block in C++ when Python exits.
+        # Poll instead of blocking in C++, which is unsafe for a daemon thread when Python exits.
         time.sleep(POLL_S)
         log_notices()
 

@@ -53,8 +53,8 @@ class Remote:
         self.warn_of_salt()
 
     def warn_of_salt(self) -> None:
-        """Warns once if the secret salt was sent to an old server. This can happen during any call,
-        because a cluster's nodes are connected on demand.
+        """Warns once if the secret salt was sent unencrypted to a server of an old release. Any
+        call may cause that, because the client connects to nodes lazily.
         """
         if self._salted is not None and self._salted.salt_sent():
             self._salted = None

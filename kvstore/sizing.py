@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-# A node's fixed memory overhead covers Python, prompt keys, change logs, connections and buffers.
+# This is a node's fixed memory overhead, for Python, connections, buffers and so on.
 NODE_BYTES: Final = 1 << 30
 DISK_BYTES: Final = 512 << 20  # Each disk needs this much DRAM for its write and read buffers.
 # A master needs this much for Python, gRPC, connections and reports in flight.
@@ -28,9 +28,9 @@ SSD_SHARD_BYTES: Final = 270
 # Each checksum of a block adds this many bytes to the block's metadata.
 CHECKSUM_BYTES: Final = 4
 
-# A master needs this much memory per block, to record two locations and a past eviction.
+# The master's index needs this much memory per block.
 INDEX_BLOCK_BYTES: Final = 112
-# The master allocates an extra list for a block that is stored in more than two places.
+# A block with more than two shards or replicas needs an extra list in the master's index.
 LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
 # The adaptive policy needs this much per block, on a master or a standalone node.
@@ -90,9 +90,7 @@ def node_bytes(shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, disks: in
 def index_bytes(
     shape: BlockShape, pool_bytes: int, ssd_bytes: int = 0, *, adaptive: bool = True
 ) -> int:
-    """Returns the memory that a master needs to index the blocks of one full node. It needs less if
-    some blocks are replicas.
-    """
+    """Returns an upper bound on the memory that a master needs to index one full node."""
     each = INDEX_BLOCK_BYTES
     if adaptive:
         each += PLAN_BLOCK_BYTES

@@ -55,11 +55,11 @@ _RECORD_FIELDS: Final = (
 )
 _NUMBERS: Final = ("layers", "kv_heads", "head_dim", "block_tokens", "block_bytes")
 _ROOT_TAG: Final = b"kvstore.root.v1"
-# A node uses this reserved namespace id to query its own state.
+# A node uses this reserved namespace id for its internal requests.
 OWN_NAMESPACE: Final = bytes(32)
-# These namespaces hold no blocks: one is the node's own, and one is for tools and peer nodes.
+# These reserved namespaces hold no blocks. Only nodes and admin tools use them.
 OWN_NAMESPACES: Final = (OWN_NAMESPACE, hashlib.sha256(b"look").digest())
-# Tools store only test blocks under these model names, so listings hide them.
+# Diagnostic tools store test blocks under these model names, which listings hide.
 DOCTOR_MODEL: Final = "kvstore doctor"
 CHECK_MODEL: Final = "kvstore connection check"
 OWN_MODELS: Final = (DOCTOR_MODEL, CHECK_MODEL)
@@ -68,10 +68,10 @@ _FROM_GEOMETRY: Final = -1
 
 @dataclass(frozen=True, slots=True)
 class PartLayout:
-    """Describes how a block is split into checksummed parts of equal size; the last may be shorter.
+    """Describes how a block is split into parts, each with its own checksum.
 
-    Parts are ordered by layer, K | V and head. Each holds `heads` adjacent heads of one layer's K
-    or V. For opaque blocks, `heads` is 0.
+    A part holds `heads` adjacent KV heads of one layer's K or V. Parts are ordered by layer, then K
+    before V, then head. If the spec has no layers, `heads` is 0 and the last part may be shorter.
     """
 
     part_bytes: int
@@ -217,7 +217,8 @@ class BlockSpec:
         for number, name in enumerate(_RECORD_FIELDS, 1):
             value = getattr(self, name)
             if name == "block_bytes" and not self.opaque:
-                value = b""  # Leave out the block size, so that all TP sizes share one namespace.
+                # Omit block_bytes, because it varies with the TP size and the namespace must not.
+                value = b""
             elif value is None:
                 value = b"any"
             elif isinstance(value, int):
@@ -254,8 +255,8 @@ class BlockSpec:
 
     @staticmethod
     def described(told: Mapping[str, str], world_size: int = 1) -> BlockSpec:
-        """Rebuilds a spec from the result of `describe`. A secret salt cannot be recovered, so a
-        salted spec comes back with a different namespace.
+        """Rebuilds a spec from the result of `describe`. The secret salt is not restored, so the
+        result has a different namespace if the original was salted.
         """
         fields: dict[str, Any] = {
             name: int(text) if name in _NUMBERS else text

@@ -157,7 +157,7 @@ def connect(
     remote = Remote(address, spec, options)
     store = Store(spec, remote.native, options, address, remote=remote)
     if why := store.transport_reason:
-        # Warn only if transport "auto" failed to get shared memory for a node on this host.
+        # A node on this host should be reachable by shared memory, so warn about a fallback.
         log = _log.warning if transport == "auto" and address.startswith(_NEAR) else _log.info
         log("%s: transport %s: %s", address, store.transport, why)
     return store
@@ -243,8 +243,8 @@ class Store:
         return resolve_keys(self.spec, keys)
 
     def _stored(self, keys: KeysLike) -> npt.NDArray[np.uint8]:
-        """Returns the keys under which the blocks are actually stored. They can differ from `keys`
-        if several ranks share one KV head.
+        """Returns the keys under which the blocks are stored. Ranks that share a KV head may store
+        it under one common key instead of their own.
         """
         array = self._resolve(keys)[0]
         return array if self._shared is None else self._shared.stored(array)
@@ -327,8 +327,8 @@ class Store:
     # ---- get
 
     def match_prefix(self, keys: KeysLike, *, skip_blocks: int = 0, ranks: int = 1) -> Match:
-        """Looks up the longest cached prefix after `skip_blocks`. The result is a hint: it locks
-        nothing and does not count as a use. `with match as hit` takes leases.
+        """Looks up the longest cached prefix after `skip_blocks`, without changing the eviction
+        order. The blocks can still be evicted until `with match as hit` leases them.
 
         With `ranks=world_size`, a block counts only if the shards of all ranks are cached.
         """
@@ -345,10 +345,8 @@ class Store:
         )
 
     def _count_lookup(self, keys: KeysLike, held: Sequence[bool], *, chain: bool) -> None:
-        """Adds the result of `exists` to the hit statistics, for connectors that make no prefix
-        matches. If `chain` is true, the keys are a prompt's consecutive blocks, and only those
-        before the first miss count as hits. A found block that `get` later cannot load counts as a
-        failed read.
+        """Adds the result of an `exists` call to the hit statistics. If `chain` is true, the keys
+        are treated as a prompt, so only the blocks before the first miss count as hits.
         """
         array, most = self._resolve(keys)[0], _core.BATCH_BLOCKS_MAX
         codes = bytes(Status.OK if each else Status.MISS for each in held[:most])
@@ -357,12 +355,11 @@ class Store:
     def _name_prompt(
         self, keys: KeysLike, skip: int = 0, *, saved: bool = False, needs_tail: bool = False
     ) -> None:
-        """Tells the adaptive eviction policy about a prompt, which it would otherwise learn of from
-        a prefix match. The call does not block.
+        """Reports a prompt to the adaptive eviction policy, without blocking.
 
-        saved: the blocks after `skip` were put, and extend a prompt that was reported earlier.
-        needs_tail: the model has sliding windows or recurrent states, so a hit needs the prompt's
-            last blocks.
+        Pass `saved=True` if the blocks after `skip` were just stored and continue an earlier
+        prompt. Pass `needs_tail=True` if a hit needs the prompt's last blocks, as with
+        sliding-window attention.
         """
         array = self._resolve(keys)[0][: _core.BATCH_BLOCKS_MAX]
         self._native.name_prompt(
@@ -394,9 +391,10 @@ class Store:
         return None if leases is None else Hit(self.spec, leases, self._timeout_ns(None))
 
     def get(self, keys: KeysLike, out: Any, *, timeout: float | None = None) -> GetResult:
-        """Loads the blocks of `keys` into `out`, and verifies their checksums. `out` has the forms
-        of `put`'s blocks; it must be writable, and must not overlap itself. The target of a block
-        that fails is zeroed if it was written to.
+        """Loads the blocks of `keys` into `out`, and verifies their checksums.
+
+        `out` accepts the same types as the blocks of `put`. Its buffers must be writable and must
+        not overlap. If a block fails after its copy has begun, its buffer is zeroed.
 
         Raises InvalidArgument, SpecMismatch, BufferBusy. A missing block raises nothing.
         """
@@ -451,8 +449,9 @@ class Store:
         return transfer
 
     def exists_async(self, keys: KeysLike) -> Transfer[npt.NDArray[np.bool_]]:
-        """Starts an `exists` in the background, with a match's deadline. It does not queue behind
-        puts and gets. Its `wait` raises NodeUnavailable if no server could be reached.
+        """Starts an `exists` in the background, with the same timeout as a prefix match. It does
+        not queue behind puts and gets. Waiting for the result raises NodeUnavailable if no server
+        could be reached.
         """
         array = self._stored(keys)
         transfer = Transfer(self._transfers, None, _held)
@@ -475,9 +474,10 @@ class Store:
     def register_paged(self, layers: Any) -> PagedCache:
         """Registers an engine's paged KV cache, to save and load blocks by page number.
 
-        A layer is a view with the axes page, K | V, head, token, element, or a pair (K, V) without
-        the second axis. The token axis may be split (kernel block, token). With an opaque spec, any
-        axes may follow the page.
+        Each layer is a tensor of shape (pages, 2, heads, tokens, head_dim), or a (K, V) pair of
+        tensors of shape (pages, heads, tokens, head_dim). The token axis may be split into (kernel
+        blocks, tokens). If the spec is opaque (has no layers), any shape (pages, ...) is accepted.
+
         Raises InvalidArgument, SpecMismatch.
         """
         timeout_s = self.options.timeout_s
@@ -487,16 +487,16 @@ class Store:
 
     def match_groups(self, keys: Keys) -> GroupMatch:
         """Finds the prefix lengths that are cached for all KV groups, ranks and pipeline stages of
-        a `GroupSpec`, whatever the writer's tensor-parallel size. `keys` must cover the whole
-        prompt.
+        a `GroupSpec`. Blocks saved at another tensor-parallel size also match. `keys` must cover
+        the whole prompt.
         """
         return self.match_groups_async(keys).wait()
 
     def match_groups_async(
         self, keys: Keys, *, again: bool = False, gaps: bool = False
     ) -> PendingMatch:
-        """Starts a `match_groups` in the background. Pass `again=True` when repeating a request's
-        match, so that the hit statistics count it once. With `gaps=True`, the search continues past
+        """Starts a `match_groups` in the background. Pass `again=True` when retrying a lookup, so
+        that the hit statistics do not count it twice. With `gaps=True`, the search continues past
         missing blocks.
         """
         return self._matcher.start(self._resolve(keys)[0], again=again, gaps=gaps)
@@ -510,9 +510,9 @@ class Store:
     ) -> GroupCache:
         """Registers an engine's paged KV cache in which several KV groups share one pool of pages.
 
-        layers: maps each group number of this worker to its layers, in the form that
-            `register_paged` takes. A worker that only loads may hold a contiguous range of a
-            group's equally large layers, and passes None for the others.
+        layers: maps each KV group's number to its layers, in the form that `register_paged` takes.
+            A worker that never saves may pass None for layers that it lacks. Its remaining layers
+            must be consecutive, and all layers of the group must have the same size.
         beside: another store's cache over the same pages. `fence` and `drain` of either cover both.
         With a `GroupSpec`, a KV head that several ranks hold is stored once. Calls such as `get`
         and `match_async` then first ask the store under which key it is held.
@@ -545,32 +545,31 @@ class Store:
         """
         removed = self._native.remove(self._stored(keys))
         if self._shared is not None:
-            # If ranks share a KV head, remove both this rank's own key and the shared key.
+            # A KV head that several ranks share can be stored under two keys, so remove both.
             array = self._resolve(keys)[0]
             for other in (array, self._shared.aliases(array)):
                 self._native.remove(other)
         return removed
 
     def touch(self, keys: KeysLike) -> int:
-        """Marks a prompt's blocks as recently used, so that its first block is evicted last.
-        Returns how many of them are cached.
+        """Marks a prompt's blocks as recently used, and returns how many are cached. The prompt's
+        last block will be evicted first, and its first block last.
         """
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
-        """Declares that this client is a prefill engine, whose blocks a decode engine is about to
-        read. The "adaptive" policy could otherwise evict a new prompt early. It now keeps the
-        blocks that this client gets or puts until the decode engine reads them, for at most a
-        minute. Other policies do not need this.
+        """Declares that this client is a prefill engine. The "adaptive" eviction policy then keeps
+        the blocks that this client gets or puts until a decode engine reads them, for at most a
+        minute. Other policies do not need this call.
         """
         self._native.begin_handovers()
 
     def pin(self, keys: KeysLike, *, keep: bool = False, ttl_s: float | None = None) -> int:
         """Protects blocks from eviction, and returns how many are cached.
 
-        Pins are counted, up to 65,535 for a block. A pin ends with `unpin`, or when this store is
-        closed, its process dies or its TCP connection breaks. With `keep` it lasts until any
-        store's `unpin`.
+        Pins are reference-counted, up to 65,535 per block. A pin lasts until this client calls
+        `unpin`, is closed, dies or loses its TCP connection. With `keep=True`, the pin outlives
+        this client, and any client can release it.
 
         With `ttl_s`, the node ends the pin after that many seconds, even if this store is gone by
         then. This store's `unpin` ends it earlier. Another timed pin by this store replaces it, so
@@ -585,32 +584,33 @@ class Store:
         return self._native.pin_for(self._stored(keys), ttl_ns, False)
 
     def unpin(self, keys: KeysLike) -> int:
-        """Releases one of this store's pins on each block. If this store has not pinned a block,
-        the block's persistent pin (`keep=True`) is released instead, whoever set it. Returns how
-        many blocks had a pin to release.
+        """Releases one pin on each block, and returns how many blocks had a pin to release.
 
-        If a broken connection or another store's `remove` has already ended this store's pin,
-        `unpin` does nothing. A successful `pin` and its matching `unpin` therefore leave a
-        persistent pin intact.
+        If this client has pinned the block, its own pin is released. Otherwise the block's
+        persistent pin (`keep=True`) is released, whoever set it.
+
+        A client can lose its pin through a broken connection or another client's `remove`. The
+        matching `unpin` then does nothing, so it cannot release a persistent pin by accident.
         """
         return self._native.unpin(self._stored(keys))
 
     def prefetch(self, keys: KeysLike, *, wait: bool = True) -> int:
-        """Promotes blocks from the SSD tier to DRAM, as far as there is space. Returns how many of
-        the keys are cached.
+        """Loads blocks from the SSD tier into DRAM, as space allows. Returns how many of the keys
+        are cached.
 
-        wait: with False the nodes promote in the background, for a request that is still queued.
-            Such blocks take at most a quarter of a node's DRAM until they are read, and further
-            ones wait for their turn. A node before 0.5 promotes nothing then.
+        With `wait=False`, the blocks load in the background, which suits a request that is still
+        queued. Background loading pauses while unread blocks fill a quarter of the node's DRAM.
+        Nodes older than 0.5 ignore background prefetches.
         """
         prefetch = self._native.prefetch if wait else self._native.prefetch_later
         return prefetch(self._stored(keys))
 
     def replicate(self, keys: KeysLike, *, node: str = "", timeout: float | None = None) -> int:
-        """Copies blocks to the cluster's node at the address `node`. Without `node`, copies them
-        until they have this store's number of `replicas`. Returns how many blocks are in place
-        after at most `timeout` seconds. Copying continues afterwards, so `timeout=0` only starts
-        it.
+        """Copies blocks to the node at the address `node`. Without `node`, copies them until they
+        reach the replication factor (`replicas`).
+
+        Waits up to `timeout` seconds, and returns how many blocks are in place. Copying then
+        continues in the background.
 
         Raises InvalidArgument (no cluster, no such node), NodeUnavailable.
         """
@@ -627,16 +627,16 @@ class Store:
             try:
                 if (held := all(self._native.exists(self._stored(keys)))) or left <= 0:
                     return held
-            except NodeUnavailable:  # The node may come back before the deadline.
+            except NodeUnavailable:  # Keep retrying until the deadline.
                 if left <= 0:
                     raise
             time.sleep(min(pause, left))
             pause = min(2 * pause, 0.01)
 
     def clear(self) -> int:
-        """Removes all blocks of the namespace, and returns its new version. Puts in progress are
-        refused as stale. An embedded store or a standalone node also refuses later puts whose
-        `Keys` were computed before the clear.
+        """Removes all blocks of the namespace, and returns its new version. Puts in progress fail
+        as stale. Except in a cluster, later puts also fail if their `Keys` were computed before
+        this call.
         """
         return self._native.clear()
 
@@ -651,15 +651,16 @@ class Store:
 
     @property
     def transport_reason(self) -> str:
-        """Returns why shared memory is not used, such as an unreachable unix socket, or else "".
-        For "ucx", the text names the UCX lanes and says whether reads are emulated. Once the store
-        has been given GPU memory, the text ends with "GPU: " and how those blocks are moved.
+        """Returns why shared memory is not used, or "" if there is nothing to report.
+
+        With UCX, the text also names the UCX lanes and says whether reads are emulated. If GPU
+        buffers have been used, it also says how they are copied, after "GPU: ".
         """
         return self._native.reason()
 
     def paths(self) -> tuple[NetworkPath, ...]:
-        """Returns the network paths to the nodes in use. A node with a single address is listed
-        only if the store uses UCX or the `nics` option.
+        """Returns the network paths to the nodes in use. Nodes with only one address are omitted,
+        unless the store uses UCX or the `nics` option.
         """
         return tuple(NetworkPath(*path) for path in self._native.paths())
 
@@ -741,7 +742,7 @@ def _attach(node: _core.Node, spec: BlockSpec) -> _core.Store:
 
 
 def _matched_tokens(spec: BlockSpec) -> int:
-    """Returns how many tokens one key of a prefix match represents."""
+    """Returns the number of tokens per block in a prefix match."""
     if not isinstance(spec, GroupSpec):
         return spec.block_tokens
     return spec.groups[GroupKeys(spec).primary].block_tokens

@@ -23,7 +23,7 @@ from kvstore.spec import BlockSpec
 LOOK_S: Final = 1.0
 # During a token rotation, a server also accepts the token in a second file with this suffix.
 ALSO: Final = ".also"
-# A shorter token is unsafe: one recorded handshake lets an attacker test guesses offline.
+# A token shorter than this could be brute-forced offline from a recorded handshake.
 SAFE_BYTES_MIN: Final = 16
 
 

@@ -22,17 +22,16 @@ _Steps = Generator[Any, None, Any]
 # This process-wide set holds cancelled transfers that may still be using the caller's memory.
 _ending: set[Transfer[Any]] = set()
 os.register_at_fork(after_in_child=_ending.clear)
-# When an asyncio task runs a Transfer as its coroutine, this maps the task to its generator.
+# This dict maps each asyncio task that runs a Transfer to its __await__ generator.
 _steps_by_task: weakref.WeakKeyDictionary[Any, _Steps] = weakref.WeakKeyDictionary()
 
 
 class Transfer(Generic[T]):
-    """A call that runs in the background. It always ends: by completing, by its deadline or by
-    `cancel`.
+    """A store call that runs in the background until it completes, times out or is cancelled.
 
-    Do not read its targets or change its sources until it is done. A source that changes during the
-    copy is stored as it was read, with valid checksums. Collect each transfer by `wait`, `await` or
-    `Store.drain`.
+    Collect the result with `wait`, `await` or `Store.drain`. Until the transfer is done, do not
+    read its destination buffers or modify its source buffers. Checksums do not detect a source
+    buffer that was modified during the copy.
 
     An `await` that is cancelled or times out, and a `wait` that Ctrl-C interrupts, cancel the
     transfer. They raise only once it has stopped using the caller's memory.
@@ -107,7 +106,7 @@ class Transfer(Generic[T]):
                 self._finish = None
         buffers, self._buffers = self._buffers, None
         if buffers is not None:
-            buffers.release()  # Releasing may run finalizers, so it happens outside the lock.
+            buffers.release()  # Release the buffers outside the lock, as this may run finalizers.
 
     def __await__(self) -> Generator[Any, None, T]:
         try:
@@ -135,13 +134,10 @@ class Transfer(Generic[T]):
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels the transfer, and raises `error` once the caller's memory is no longer in use.
+        """Cancels the transfer, and raises `error` once its buffers are no longer in use.
 
-        A cancelled `gather` returns as soon as one task ends, so each task waits for all:
-
-          1. `gather(a, b)` is cancelled.
-          2. Task a cancels its transfer and yields, so task b does the same.
-          3. Each task waits for both transfers, then raises.
+        It also waits for all other cancelled transfers. A cancelled `asyncio.gather` returns as
+        soon as one task ends, and its caller may then reuse the buffers of all its transfers.
         """
         import asyncio
 
@@ -161,8 +157,8 @@ class Transfer(Generic[T]):
             _ending.discard(self)
         raise error
 
-    # Transfer implements the coroutine protocol, so that asyncio reports every cancellation to it.
-    # With only __await__, a Transfer would miss a cancellation that comes before its task starts.
+    # The methods below make a Transfer a coroutine, so that asyncio can cancel it directly.
+    # __await__ alone is not enough, because it never runs if a task is cancelled before starting.
 
     def send(self, value: None) -> Any:
         """Implements the coroutine protocol: an asyncio task calls this to resume waiting."""
@@ -194,7 +190,7 @@ class Transfers:
 
     def __init__(self, native: _core.Store) -> None:
         self.native = native
-        # The lock guards the fields below, and is reentrant since finalizers may run under it.
+        # The lock guards the fields below. It is reentrant because GC finalizers may take it.
         self.lock = threading.RLock()
         self._awaited: dict[asyncio.Future[None], Transfer[Any]] = {}
         # This dict counts the pending futures of each event loop.
@@ -206,7 +202,7 @@ class Transfers:
         """Returns a future on the running loop that completes when the transfer is done."""
         import asyncio
 
-        # In a forked child this call raises, before any state has been changed.
+        # This call comes first because it raises in a forked child.
         self.native.set_awaiting(True)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
@@ -232,9 +228,7 @@ class Transfers:
                 self.forget(future)
 
     def forget(self, future: asyncio.Future[None]) -> None:
-        """Stops tracking a future. If it was the last one on its event loop, the loop stops
-        watching the eventfd.
-        """
+        """Stops tracking a future. An event loop without futures stops watching the eventfd."""
         with self.lock:
             if self._awaited.pop(future, None) is None:
                 return
@@ -253,7 +247,7 @@ class Transfers:
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, call: Callable[..., None], argument: Any) -> None:
-    with contextlib.suppress(RuntimeError):  # A closed loop raises, but has no waiters to wake.
+    with contextlib.suppress(RuntimeError):  # Ignore an event loop that is already closed.
         loop.call_soon_threadsafe(call, argument)
 
 

@@ -16,9 +16,8 @@ KEY_BYTES: Final = 32
 
 
 class BlockKey(bytes):
-    """A single 32-byte key, obtained by indexing or iterating over `Keys`.
-
-    `Store` methods use a BlockKey as it is, but treat plain bytes as a name to hash into a key.
+    """A single 32-byte key, obtained by indexing or iterating over `Keys`. `Store` methods hash
+    plain bytes to make a key, but use a BlockKey unchanged.
     """
 
     __slots__ = ()
@@ -34,16 +33,14 @@ class BlockKey(bytes):
 
 
 class Status(enum.IntEnum):
-    """The outcome for one block of a batch.
-
-    Its `str` is its name in lower case, such as "miss". OK and EXISTS are true, and the others
-    false.
+    """The outcome for one block of a batch. Only OK and EXISTS are truthy. `str()` gives the name
+    in lower case, such as "miss".
     """
 
     OK = 0  # The operation succeeded, and the byte count is the block's length.
     EXISTS = 1  # A put found the block already cached; the first writer wins.
     MISS = 2  # The block is not cached.
-    OUT_OF_SPACE = 3  # No space became free in time, or all other blocks are pinned or leased.
+    OUT_OF_SPACE = 3  # The store is full, and no block could be evicted in time.
     CORRUPT = 4  # A checksum did not match, and the block is dropped.
     UNAVAILABLE = 5  # The node could not be reached, or the lease was revoked.
     TIMED_OUT = 6  # The deadline passed before the block was transferred.
@@ -106,9 +103,10 @@ class Statuses:
 class PutResult(Statuses):
     """The `Status` of each block of a `put`, by index or iteration.
 
-    visible: every client's match finds the blocks now. It is false while no master answers.
+    visible: whether all clients can now find the blocks. It is false while no master answers.
     replicas: how many nodes hold all the blocks after this call.
-    parent_held: the block before the first one sent is cached, or nothing was skipped.
+    parent_held: whether the last block skipped by `skip_blocks` is cached; true if none was
+        skipped.
     message: why blocks found no space or timed out, if their status does not say it all.
     """
 
@@ -153,25 +151,26 @@ class GetResult(Statuses):
 class Listed:
     """Describes one block in the result of `store.list()`."""
 
-    key: BlockKey  # The block is stored under this key.
+    key: BlockKey  # This is the block's key.
     length: int  # The block has this many bytes.
-    text: str | bytes | None  # The block was put under this name; None if it has no name.
-    pinned: bool  # At least one client has pinned the block.
-    kept: bool  # The block has a persistent pin (`keep=True`), which any client may release.
+    text: str | bytes | None  # This is the block's string key, or None if it has none.
+    pinned: bool  # If true, at least one client has pinned the block.
+    kept: bool  # If true, the block has a persistent pin (`keep=True`).
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPath:
     """Describes one path of `store.paths()`. Its counters reset when the store reconnects.
 
-    state: "active"; "standby" while a nearer path is up; "probing" before its first use and after
-        one failure; or "down", as are all paths of a cluster's node that does not answer.
-    near: why its NIC is preferred: "choice" for one of `nics`, "switch" for the GPU's PCIe switch,
-        "bus" for its root bus, "socket", or empty.
+    state: "active", "standby" (a preferred path is up), "probing" (not used yet, or failed once) or
+        "down" (the path or its node does not respond).
+    near: why this NIC is preferred, if it is. "choice" means that the `nics` option names it.
+        "switch", "bus" and "socket" mean that it shares the GPU's PCIe switch, root bus or CPU
+        socket.
     """
 
-    node: str  # The cluster knows the node by this address.
-    address: str  # The path leads to this address of the node.
+    node: str  # This is the address that identifies the node in the cluster.
+    address: str  # This is the remote address that the path connects to.
     nic: str  # This is the local NIC; it may be empty until the path's first successful use.
     state: str
     near: str
@@ -186,15 +185,15 @@ class Usage:
 
     blocks: int  # This store's namespace has this many committed blocks.
     bytes: int  # The namespace's committed blocks have this many payload bytes.
-    version: int  # `clear` increments this version of the namespace.
-    capacity_bytes: int  # This much of the DRAM pool is populated so far.
-    pool_bytes: int  # The DRAM pool has this size once it is fully populated.
+    version: int  # This is the namespace's version, which `clear()` increments.
+    capacity_bytes: int  # This much of the DRAM pool has been allocated so far.
+    pool_bytes: int  # This is the full size of the DRAM pool.
     free_bytes: int  # This much of the DRAM pool is free.
     taken_bytes: int  # The slots in use occupy this much DRAM, including padding.
     largest_free_bytes: int  # The largest contiguous free space has this size.
     slots: int  # This many slots are in use across all namespaces.
     granted_blocks: int  # This many blocks are reserved for puts in progress.
-    stuck_bytes: int  # This much space is still reserved for puts that are past their deadline.
+    stuck_bytes: int  # Puts that have timed out still occupy this many bytes.
     leased_blocks: int  # Readers hold leases on this many blocks.
     pinned_blocks: int  # This many blocks are pinned against eviction.
     view_bytes: int  # Zero-copy views hold this much DRAM.
@@ -212,19 +211,19 @@ class Usage:
     ssd_admitted_bytes: int  # This much payload was written to the SSD tier since the start.
     ssd_written_bytes: int  # This is `ssd_admitted_bytes` with each block rounded up to 4 KiB.
     ssd_read_bytes: int  # This many bytes were read from the SSD tier.
-    ssd_passed_over: int  # This many evicted blocks were not demoted, as the SSD was too slow.
-    ssd_refused: int  # The SSD tier refused this many evicted blocks, by policy or as too large.
+    ssd_passed_over: int  # This many evicted blocks were dropped because the SSD was too slow.
+    ssd_refused: int  # This many evicted blocks were not admitted to the SSD (policy or size).
     ssd_errors: int  # The SSD tier has had this many I/O errors.
-    ssd_on: bool  # At least one disk of the SSD tier works.
+    ssd_on: bool  # If true, at least one disk of the SSD tier works.
     pages: str  # The pool's pages are "hugetlb", "transparent huge" or "4 KiB".
-    populating: bool  # The pool is still being populated.
+    populating: bool  # If true, the DRAM pool is still being allocated.
     ssd_disks: int = 0  # The SSD tier has this many disks.
     ssd_disks_off: int = 0  # This many disks have failed, or were missing at the start.
     pins_refused: int = 0  # This many pins were refused because their tenant was at its limit.
     compacted_bytes: int = 0  # This many bytes were moved to defragment the DRAM pool.
     ssd_daily_bytes: int = 0  # On average, the SSD tier has written this much per day.
-    kept_blocks: int = 0  # This many blocks in DRAM were taken over in a warm restart.
-    held_bytes: int = 0  # This much DRAM is withheld, as clients from before a restart may use it.
+    kept_blocks: int = 0  # This many blocks in DRAM survived a warm restart.
+    held_bytes: int = 0  # After a warm restart, old clients may still be using this much DRAM.
 
 
 def shown_text(text: bytes) -> str | bytes | None:

@@ -15,9 +15,7 @@ from kvstore.local import look_for_ucx
 
 
 def look_for_clients_ucx() -> None:
-    """Selects the UCX library to load: NIXL's bundled copy if NIXL has been imported, or else the
-    same library as for a node.
-    """
+    """Selects the UCX library for a client, preferring NIXL's bundled copy if NIXL is imported."""
     look_for_ucx()
     for name, module in sys.modules.copy().items():
         if name.startswith("nixl") and name.endswith("._bindings") and module.__file__:

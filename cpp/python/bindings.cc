@@ -158,8 +158,8 @@ void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes) {
 
 namespace {
 
-// OptionCoder fills NodeOptions from Python keyword arguments, and records each field's default. It
-// pops every option that it knows from the `given` dict, so any leftovers are unknown options.
+// OptionCoder fills NodeOptions from Python keyword arguments. It removes each argument that it
+// uses from the dict, so that the caller can report the rest as unknown.
 struct OptionCoder {
   template <class T>
   OptionCoder& operator()(const char* name, T& field) {
@@ -190,8 +190,8 @@ std::pair<int, int> write_manifest(Node& node) {
 }
 
 // Opens a node. In a warm restart, the `claim_pool` callback takes over the previous process's
-// memory pool and returns its file descriptors. The disks are opened first, so that a disk error
-// leaves that pool available for the next attempt.
+// memory pool. The callback runs only after the disks have opened, so that a disk error does not
+// lose the pool.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -295,12 +295,12 @@ void Store::close() {
 
 void Store::finish_close() {
   if (finished_.exchange(true)) return;
-  // This wait is bounded: running calls have deadlines, background transfers have been cancelled,
-  // and each frees the pool space that it has reserved.
+  // Wait for running calls and transfers to finish. This cannot hang, because calls have deadlines
+  // and the transfers have been cancelled.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // If a signal such as Ctrl-C interrupts the wait, give up. The store then finishes closing
-      // when one of the running calls returns.
+      // Stop waiting on Ctrl-C. A call that is still running will finish closing the store when it
+      // returns.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }
@@ -309,8 +309,8 @@ void Store::finish_close() {
     // The memory pool is freed once no other store or zero-copy view refers to the node.
     node_.reset();
   });
-  // Transfers whose results were never collected hold a reference to this store. Dropping them may
-  // run Python finalizers, so it is done last.
+  // Drop the remaining transfers, because they would keep this store alive. This step comes last
+  // because it may run Python finalizers.
   if (finished_.load()) const auto uncollected = std::exchange(lent_, {});
 }
 

@@ -30,9 +30,9 @@ inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 // A blocked call lets Python's signal handlers run at this interval.
 inline constexpr Nanos kSignalPause = 100 * kMillisecond;
 
-// Reacquires the GIL. During interpreter shutdown, Python kills any daemon thread that asks for the
-// GIL by unwinding its stack. Unwinding through a noexcept function would abort the process, so the
-// thread sleeps forever instead, as it does in newer Python versions.
+// Reacquires the GIL. If the interpreter is shutting down, the thread sleeps forever instead.
+// Python would otherwise kill the thread by unwinding its stack, which aborts the process inside a
+// noexcept function.
 inline void take_gil_back(PyThreadState* state) {
   try {
     PyEval_RestoreThread(state);
@@ -134,7 +134,7 @@ bool wait_in_slices(Nanos deadline, Done&& done) {
 
 std::vector<BlockKey> to_keys(const pybind11::buffer& keys, size_t most = kBatchBlocksMax);
 inline Nanos deadline_after(int64_t timeout_ns) { return later(monotonic_now(), timeout_ns); }
-// Converts the keys of a prefix match, and validates `skip` and `ranks`.
+// Validates the arguments of a prefix match, and returns its keys.
 std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, uint16_t ranks);
 // Runs a prefix match, or returns nullopt if the server cannot be reached. The GIL is not needed.
 std::optional<Matched> match_or_not(const TransportChoice& choice,
@@ -156,8 +156,8 @@ std::vector<Address> to_addresses(const std::string& text);
 void check_lengths(std::span<const uint64_t> lengths, uint64_t pool_bytes);
 void check_fork(pid_t owner);
 
-// A `Lent` guard marks the caller's memory as in use by one call. The constructor raises BufferBusy
-// if that conflicts with an unfinished transfer.
+// This guard marks the caller's buffers as in use for the duration of a call. It raises BufferBusy
+// if that use conflicts with an unfinished transfer.
 struct Lent : Loans::Loan {
   Lent(const TransportChoice& store, const Buffers& buffers, bool writable)
       : Loan(store.loans(), buffers.lent(), writable) {
@@ -192,11 +192,11 @@ class Store {
   Store(const Store&) = delete;
   Store& operator=(const Store&) = delete;
 
-  // A Call keeps the store open during one call: close() waits for it. The constructor raises
-  // ForkedStore or StoreClosed. A close() on the same thread would deadlock, so it is deferred:
-  //   1. During a call, a Python finalizer calls close().
-  //   2. close() marks the store closed, and returns.
-  //   3. ~Call() finishes closing it.
+  // This guard keeps the store open during one method call, by making close() wait. If a Python
+  // finalizer calls close() on the same thread, waiting would deadlock, so the guard's destructor
+  // finishes the close instead.
+  //
+  // The constructor raises ForkedStore or StoreClosed.
   class Call {
    public:
     explicit Call(Store& store, bool interruptible = true);
@@ -207,9 +207,9 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Calls `work` with the store's transport, and returns its result. Use run() for any request
-    // that may be the store's first: the first reply shows whether the server is a node or a
-    // master, and the store may then switch transports.
+    // Calls `work` with the store's transport, and returns its result. A store's first request must
+    // go through this function, which switches to the cluster transport if the server turns out to
+    // be a master.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -217,8 +217,7 @@ class Store {
 
    private:
     Store& store_;
-    // When calls are nested on one thread, this points to the enclosing Call, which may belong to
-    // another store.
+    // `outer_` is the enclosing Call on this thread, or null if this call is not nested.
     const Call* const outer_;
     const Interruptible interruptible_;
     static thread_local const Call* innermost_;
@@ -249,7 +248,7 @@ class Store {
                                       const std::vector<std::string>& texts, int64_t timeout_ns,
                                       const pybind11::object& owner, bool idle_timeout,
                                       const std::string& node);
-  // A strided read selects bytes of a block by (offset, length, stride).
+  // The three numbers are the offset, length and stride of a partial read of a block.
   using Strided = std::optional<std::array<uint64_t, 3>>;
   std::shared_ptr<Transfer> get_async(const pybind11::buffer& keys,
                                       const std::shared_ptr<Buffers>& buffers, int64_t timeout_ns,
@@ -257,8 +256,7 @@ class Store {
                                       bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
-  // This tuple describes one KV group of a prefix match. It has the fields of a wire::Group, in
-  // order.
+  // Python passes each KV group of a prefix match as a tuple of wire::Group's fields.
   using GroupAsked = std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;
   std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
                                                const std::vector<GroupAsked>& groups, bool counted,
@@ -285,7 +283,7 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& transport_name() {
-    // The name is refreshed, because the transport is only chosen once the node answers.
+    // Read the name again, because the transport can change when the server first replies.
     if (!closed_.load()) transport_name_ = choice_->current().name();
     return transport_name_;
   }
@@ -312,8 +310,8 @@ class Store {
   const bool quick_;
   std::shared_ptr<Node> node_;  // The node is null unless the store is embedded.
   std::shared_ptr<TransportChoice> choice_;
-  // The GIL guards lent_ and abandoned_. They are declared before transfers_, so that the buffers
-  // outlive the worker threads that use them.
+  // The GIL guards the next two fields. They must be declared before transfers_, so that the
+  // buffers outlive the worker threads that use them.
   std::unordered_map<uint64_t, Held> lent_;
   std::vector<uint64_t> abandoned_;  // The caller will never collect the transfers with these ids.
   std::shared_ptr<Transfers> transfers_;

@@ -145,9 +145,8 @@ class PythonUpsertIo final : public UpsertIo {
   Nanos now() override { return monotonic_now(); }
 
  private:
-  // Calls a Python method using raw pointers instead of pybind11's owning wrappers. At exit, Python
-  // may unwind this thread's stack without the GIL, and a wrapper's destructor would then change a
-  // reference count unsafely.
+  // Calls a Python method through the raw C API. pybind11's wrappers are unsafe here, because at
+  // interpreter exit their destructors could run without the GIL.
   py::object call(const char* method, const auto&... arguments) {
     PyObject* const tuple = py::make_tuple(arguments...).release().ptr();
     PyObject* const result = PyObject_CallMethod(object_.ptr(), method, "N", tuple);

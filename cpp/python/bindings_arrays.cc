@@ -114,8 +114,8 @@ int64_t in_bytes(int64_t items, uint64_t item_bytes) {
                                                                                  : bytes;
 }
 
-// Sets the view's shape and byte strides. `strides` is in units of `unit_bytes`. A null `strides`,
-// which ctypes arrays always give, means a C-contiguous array.
+// Sets the view's shape, and converts its strides to bytes. If `strides` is null, the array is
+// C-contiguous.
 void set_axes(ArrayView* view, const int64_t* shape, const int64_t* strides, uint64_t unit_bytes) {
   auto c_stride = static_cast<int64_t>(view->item_bytes);
   for (size_t axis = view->dims; axis-- > 0;) {
@@ -174,8 +174,7 @@ bool Exports::hold_buffer(py::handle object, int flags) {
 }
 
 void Exports::release() {
-  // Both lists are moved into locals first, because dropping an object may run Python code that
-  // calls release() again.
+  // Empty both member lists first, because freeing a Python object may re-enter release().
   const auto objects = std::exchange(objects_, {});
   auto buffers = std::exchange(buffers_, {});
   for (Py_buffer& buffer : buffers) PyBuffer_Release(&buffer);
@@ -413,8 +412,7 @@ bool ArrayReader::read_buffer(py::handle object, const Place& place, ArrayView* 
   return true;
 }
 
-// Lets NumPy parse an __array_interface__. The address is checked afterwards, because NumPy may
-// silently copy the data.
+// Reads an object's __array_interface__ through NumPy, and checks that NumPy did not copy the data.
 void ArrayReader::read_array_interface(py::handle object, py::handle interface, const Place& place,
                                        ArrayView* view) {
   py::object array;
@@ -487,7 +485,7 @@ void ArrayReader::read_dlpack(py::handle object, const Place& place, ArrayView* 
   view->item_bytes = item_bits / 8;
   view->dims = static_cast<size_t>(tensor->dims);
   set_axes(view, tensor->shape, tensor->strides, view->item_bytes);
-  // We never mark the DLPack capsule as consumed, so the capsule's destructor releases the tensor.
+  // Hold on to the DLPack capsule, because destroying it releases the tensor.
   exports_->hold(capsule);
 }
 

@@ -44,13 +44,15 @@ struct TensorNames;
 struct Place {
   std::optional<size_t> block = {};
   std::optional<size_t> piece = {};
-  // `layer` is set for the arrays of a paged KV cache. `piece` is then 0 for K and 1 for V.
+  // `layer` is the layer index in a paged KV cache. If it is set, `piece` is 0 for K and 1 for V.
   std::optional<size_t> layer = {};
 };
 
-// An Exports object keeps Python objects alive while their memory is in use. For a generic buffer
-// it holds a Py_buffer, which also prevents resizing. For an array or tensor it holds a plain
-// reference, which is much cheaper and already makes NumPy refuse a resize.
+// This class keeps Python objects alive while C++ uses their memory.
+//
+// A generic buffer such as a bytearray is held through a Py_buffer, so that it cannot be resized.
+// Arrays and tensors are held by a cheaper plain reference, since NumPy refuses to resize a
+// referenced array.
 class Exports {
  public:
   Exports() = default;
@@ -104,13 +106,14 @@ class ArrayReader {
   Exports* exports_;
   bool writable_;
   std::optional<std::string> dtype_name_;
-  // The last type and dtype are cached, because the arrays of a batch usually share them.
+  // The previous array's type and dtype are cached, because they rarely vary within a batch.
   pybind11::object last_type_;
   Reader last_reader_ = nullptr;
   pybind11::object last_dtype_;
   // The interned attribute names are created lazily, when the first torch tensor is read.
   std::unique_ptr<TensorNames> tensor_names_;
-  std::optional<bool> side_;  // The value is true if the first array was on a GPU.
+  // `side_` is true if the arrays are on a GPU. It is unset until an array has been read.
+  std::optional<bool> side_;
   DeviceArrays on_device_;
 };
 

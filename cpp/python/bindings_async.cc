@@ -14,8 +14,8 @@ namespace {
 
 using Kind = Transfers::Kind;
 
-// A Job holds a transfer's arguments. The worker's closure owns it, and destroys it before the
-// transfer is marked done. Store::Held keeps the buffers alive for longer.
+// A Job holds the arguments of a background transfer. It is destroyed before the transfer is marked
+// done, so its reference to the buffers never dangles.
 template <class Arguments>
 struct Job {
   template <class... Given>
@@ -38,8 +38,8 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
   const std::vector<Held> gone = take_back_abandoned();
   std::shared_ptr<Transfer> transfer;
   try {
-    // An in-process store runs a prefix match on the calling thread, because the match takes only a
-    // few microseconds, less than handing it to a worker.
+    // An embedded store runs prefix matches inline, because a match takes less time than waking a
+    // worker thread.
     transfer = transfers_->submit(std::move(work), kind == Kind::kMatch && local_, kind, chain);
   } catch (const std::system_error& error) {
     raise_error("NotEnoughMemory", std::string("no thread for background calls: ") + error.what());
@@ -49,15 +49,15 @@ std::shared_ptr<Transfer> Store::submit(std::function<void(Transfer&)> work, Tra
                                     " transfers have finished and nobody has collected them; call "
                                     "drain(), or wait for each");
   }
-  // The transfer is recorded here rather than in Python, so that Ctrl-C cannot leave it submitted
-  // but untracked.
+  // Record the transfer before returning to Python, where a KeyboardInterrupt could make us lose
+  // track of it.
   lent_[transfer->id] = {transfer, std::move(buffers), owner};
   owner.attr("_native") = transfer;
   return transfer;
 }
 
-// Removes a transfer from lent_. Destroying the result may run Python finalizers, so the caller
-// must keep it until the store's state is consistent.
+// Stops tracking a transfer, and returns its Python objects. Freeing them may run finalizers, so
+// the caller must finish updating the store first.
 Store::Held Store::take_back(uint64_t id) {
   const auto at = lent_.find(id);
   if (at == lent_.end()) return {};
@@ -71,7 +71,7 @@ std::vector<Store::Held> Store::take_back_abandoned() {
   std::erase_if(abandoned_, [&](uint64_t id) {
     const auto at = lent_.find(id);
     if (at != lent_.end() && !at->second.transfer->done.load()) return false;
-    // wait() marks the finished transfer as collected, so that drain() does not return it.
+    // Mark the finished transfer as collected, so that drain() does not return it.
     if (at != lent_.end()) transfers_->wait(*at->second.transfer, 0);
     gone.push_back(take_back(id));
     return true;

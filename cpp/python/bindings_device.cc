@@ -46,8 +46,8 @@ std::string DeviceArrays::add(py::handle array, uintptr_t address) {
 
 std::unique_ptr<DeviceUse> DeviceArrays::record_event(bool ordered) const {
   if (device_ == nullptr) return nullptr;
-  // Run the GPU's self-test now, so that it does not count against the call's deadline. If it
-  // fails, the call itself reports the error.
+  // Run the GPU self-test before the transfer's timeout starts. An error is ignored here, because
+  // the transfer will report it.
   std::string unprepared;
   without_gil_if(!device_->prepared(), [&] { device_->prepare(&unprepared); });
   auto use = std::make_unique<DeviceUse>();

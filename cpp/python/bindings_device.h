@@ -24,8 +24,8 @@ class DeviceArrays {
 
  private:
   const Device* device_ = nullptr;
-  // record_event() looks up the CUDA stream of each of these arrays. All torch tensors use the same
-  // current stream, so only the first tensor is listed.
+  // These arrays determine which CUDA streams a transfer waits for. Only one torch tensor is kept,
+  // because all tensors use torch's current stream.
   std::vector<pybind11::object> arrays_;
 };
 

@@ -59,9 +59,8 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// Starts restoring the SSD tier after a restart. Returns a tuple for each disk: the outcome, the
-// index of the journal that describes the disk (or None), and a group size. The caller must restore
-// the disk's regions in aligned groups of that size.
+// Starts restoring the SSD tier after a restart. Returns (outcome, journal index or None, step) for
+// each disk. The caller must restore that disk in aligned batches of `step` regions.
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size())
     raise_error("InvalidArgument", "give one table per disk");

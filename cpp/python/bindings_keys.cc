@@ -159,7 +159,7 @@ template <typename Item>
 // id.
 template <typename Item>
 Item item_of(size_t position, PyObject* item) {
-  py::object number;  // This object owns the result of __index__.
+  py::object number;
   if (!PyLong_CheckExact(item)) {
     // NumPy's bool needs its own check, because it has an __index__ before NumPy 2.3.
     const bool is_bool =
@@ -176,8 +176,8 @@ Item item_of(size_t position, PyObject* item) {
   return static_cast<Item>(value);
 }
 
-// Packs a list of Python integers into an array of `Item`. NumPy is avoided because it accepts True
-// as a token, and takes longer to convert 131,072 integers than it takes to hash them.
+// Packs a list of Python integers into a C array. NumPy is not used, because it is slow for long
+// lists and would accept True as a token id.
 template <typename Item>
 py::bytes pack(const py::object& list) {
   const auto items =

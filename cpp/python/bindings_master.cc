@@ -32,9 +32,8 @@ BlockKey key_in(std::string_view bytes) {
   return keys_in(bytes).front();
 }
 
-// Updates the master's index from a node's report on one stripe (partition) of its block table.
-// Returns 0 on success, 1 if the node is unknown, or 2 if the node must first resend the whole
-// stripe.
+// Applies a node's block changes to the master's index. Returns 0 on success, 1 if the node is
+// unknown, or 2 if the node must resync this stripe (partition) of its block table.
 int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
               std::string_view held) {
   if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)
@@ -178,9 +177,9 @@ void bind_membership(MasterClass& master) {
            [](Master& self, std::string error) { self.registry.on_failure(std::move(error)); });
 }
 
-// A node is described as (epoch, capacity_bytes, host, suspect), and its load as (eviction age in
-// seconds, free bytes) or None.
+// A DescribedNode is the tuple (epoch, capacity_bytes, host, suspect).
 using DescribedNode = std::tuple<uint64_t, uint64_t, std::string, bool>;
+// A DescribedLoad is the tuple (eviction age in seconds, free bytes), or None.
 using DescribedLoad = std::optional<std::pair<double, uint64_t>>;
 std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedNode>& nodes,
                               const std::string& host, const std::vector<DescribedLoad>& loads) {

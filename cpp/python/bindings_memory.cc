@@ -18,8 +18,7 @@ namespace {
 
 bool is_integer(py::handle object) {
   if (PyLong_Check(object.ptr())) return !PyBool_Check(object.ptr());
-  // Checking for __index__ is not enough to recognise a NumPy integer, because arrays have that
-  // method too.
+  // NumPy arrays also have an __index__ method, so check that this is a NumPy integer.
   return PyIndex_Check(object.ptr()) != 0 && !py::isinstance<py::array>(object) &&
          py::isinstance(object, py::module_::import("numpy").attr("integer"));
 }
@@ -54,7 +53,7 @@ class BlockReader {
   }
 
  private:
-  // read_array() and read_items() return true if parts of a writable target overlap.
+  // The next two functions return true if the destination buffers overlap each other.
   bool read_array(py::handle object);
   bool read_items(const py::tuple& items);
 
@@ -107,8 +106,7 @@ bool BlockReader::read_array(py::handle object) {
     }
   }
   if (!rules_.writable) return false;
-  // Check the whole array for overlap at once, so that the cost does not grow with the number of
-  // blocks.
+  // One overlap check on the whole array is cheaper than one check per block.
   const BlockMemory whole(0, std::make_shared<const BlockMemory::Runs>(BlockMemory::Runs{
                                  make_run(view_.data, view_.item_bytes, shape, strides)}));
   return any_overlap({&whole, 1});

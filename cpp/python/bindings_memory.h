@@ -17,9 +17,11 @@ namespace kvstore {
 // BufferRules lists the requirements that a call's blocks must meet.
 struct BufferRules {
   size_t num_blocks = 0;
-  std::optional<uint64_t> block_bytes;  // If the size is unset, any non-empty block is accepted.
-  bool writable = false;  // The blocks are targets, so they must be writable and must not overlap.
-  std::optional<std::string> dtype_name;  // If the name is unset, any dtype is accepted.
+  // If `block_bytes` is unset, blocks may have any nonzero size.
+  std::optional<uint64_t> block_bytes;
+  // If true, the call writes to the buffers, so they must be writable and must not overlap.
+  bool writable = false;
+  std::optional<std::string> dtype_name;  // If `dtype_name` is unset, any dtype is accepted.
 };
 
 // Buffers describes the memory of a call's blocks, and holds the Python objects that own it until
@@ -32,8 +34,7 @@ class Buffers {
   // (pointer, length) tuple. Raises InvalidArgument, SpecMismatch or BlockTooLarge, and then holds
   // nothing.
   Buffers(pybind11::handle blocks, const BufferRules& rules);
-  // Wraps pages of an engine's KV cache, which `owner` keeps alive. `marks` points to one byte in
-  // each page, which is enough to detect two calls that use the same page.
+  // Wraps pages of an engine's KV cache. `owner` is the Python object that keeps the pages alive.
   Buffers(std::vector<BlockMemory> blocks, std::vector<BlockMemory> marks,
           std::unique_ptr<DeviceUse> device, pybind11::object owner);
   Buffers(const Buffers&) = delete;
@@ -41,8 +42,8 @@ class Buffers {
 
   // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // Returns the memory used to detect conflicts between concurrent calls. An engine's pages are
-  // interleaved and slow to compare, so each page is represented by a single byte.
+  // Returns the address ranges that are compared to detect two calls using the same memory. For a
+  // paged KV cache, only one byte of each page is returned, to keep the comparison fast.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
   // Returns null for CPU memory. Blocks on a GPU must be accessed only through the returned object.
   const DeviceUse* device() const { return device_.get(); }
@@ -51,7 +52,8 @@ class Buffers {
  private:
   Exports exports_;
   std::vector<BlockMemory> blocks_;
-  std::vector<BlockMemory> marks_;  // The list is empty unless the blocks are an engine's pages.
+  // For a paged KV cache, this list refers to one byte of each page. Otherwise it is empty.
+  std::vector<BlockMemory> marks_;
   std::unique_ptr<DeviceUse> device_;
 };
 

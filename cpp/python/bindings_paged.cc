@@ -36,9 +36,8 @@ void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once)
   }
 }
 
-// A Pages object describes an engine's paged KV cache. Page n has the same layout as page 0,
-// shifted by n times the page stride. The object keeps the engine's arrays alive, and is itself
-// kept alive by every Buffers object made from it.
+// This class describes the memory layout of an engine's paged KV cache, and keeps the engine's
+// arrays alive. All pages have the same layout and are evenly spaced.
 class Pages {
  public:
   // `layers` lists each layer's arrays, in the order in which their bytes are stored in a block.
@@ -48,14 +47,14 @@ class Pages {
 
   size_t num_pages() const { return num_pages_; }
   bool on_gpu() const { return !on_device_.empty(); }
-  // Returns whether the pages are on a GPU. If so, it also runs the GPU's self-test and starts
-  // pinning the pool, so that the first request is not delayed.
+  // Runs the GPU self-test and starts page-locking the store's memory, so that the first request is
+  // not delayed. Returns false if the KV cache is not on a GPU.
   bool prepare(Store& store) const;
   // Returns the Buffers for these page numbers. REQUIRES: `self` is the Python wrapper of a Pages.
   static std::shared_ptr<Buffers> buffers(const py::object& self, const py::array_t<int64_t>& pages,
                                           bool writable, bool ordered);
-  // Copies all pages to or from the pinned host buffer at address `flat`, bypassing the store and
-  // its checksums. `kvstore doctor` uses this to time the GPU copy alone, without the CPU's work.
+  // Copies all pages to or from a pinned host buffer, without checksums. `kvstore doctor` uses this
+  // to measure the raw GPU copy speed.
   void move_unchecked(uintptr_t flat, bool to_gpu) const;
 
  private:

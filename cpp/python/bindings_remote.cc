@@ -221,7 +221,7 @@ class ServerHandle {
   void look_again() { server().look_again(); }
   bool stop(int64_t timeout_ns) {
     Server& stopping = server();
-    // membership_ is moved out while the GIL is held, because other Python threads read it.
+    // Clear membership_ before releasing the GIL, because other Python threads read it.
     auto leaving = std::move(membership_);
     return without_gil_if(true, [&] {
       const bool in_time = stopping.stop(deadline_after(timeout_ns));
@@ -297,7 +297,7 @@ void translate_lost_node(std::exception_ptr error) {
                                  ? "InvalidArgument"
                                  : "NodeUnavailable";
     const py::object type = py::module_::import("kvstore.errors").attr(name);
-    // what() ends with the error code's generic text, which is stripped from the message.
+    // Strip the generic error text that std::system_error appends to the message.
     std::string message = lost.what();
     const std::string words = ": " + lost.code().message();
     if (message.ends_with(words)) message.resize(message.size() - words.size());

@@ -29,8 +29,8 @@ struct ViewHold {
   }
 };
 
-// ExtentObject is the Python object behind the memoryviews of one extent of a block. It uses the C
-// API because it must count its exports, which pybind11's buffer support cannot do.
+// ExtentObject exposes one contiguous piece of a block through Python's buffer protocol. It uses
+// the C API because pybind11 cannot count how many memoryviews are open.
 struct ExtentObject {
   PyObject_HEAD std::shared_ptr<ViewHold>* hold;
   uint8_t* data;
@@ -220,7 +220,7 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
-    // The lease batch keeps the node's memory mapped even after the node dies, so drop it now.
+    // Drop the batch now, so that it cannot keep a dead node's shared memory mapped.
     batch_.reset();
     return held_;
   }
@@ -237,12 +237,12 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // release() resets this pointer.
-  // This reference stays valid during a Store::Call, even if another thread calls release().
+  // Running calls use this reference, because another thread may reset transport_. It stays valid
+  // while the store is open.
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // release() resets this pointer.
   std::vector<uint64_t> lengths_;
-  // There is one flag per block. If a flagged block cannot be read, the failure is counted in the
-  // hit statistics (see ReadCounts).
+  // Each flag is true if that block was counted as a cache hit and has not been read yet.
   std::vector<bool> awaited_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
@@ -323,7 +323,8 @@ class Grants {
   }
 
   const std::shared_ptr<Store> store_;
-  Transport& transport_;  // This transport made the grants, and lives while the store is open.
+  // `transport_` is the transport that reserved the blocks. It is valid while the store is open.
+  Transport& transport_;
   const std::shared_ptr<GrantBatch> batch_;
   // The GIL guards the fields below.
   unsigned num_writing_ = 0;
@@ -332,9 +333,8 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Acquires read leases or write reservations, and returns them with the transport that was used.
-// They must be released through that same transport, even if the store later switches transports on
-// learning that its server is a master.
+// Acquires read leases or write reservations. Also returns the transport that acquired them,
+// because they must be released through it even if the store switches transports.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
@@ -373,8 +373,8 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const auto opened =
       open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
   Transport& transport = *opened.first;
-  // reserve_more() below may be interrupted while it waits for space. The Grants object is created
-  // first, so that its destructor then aborts the put.
+  // Create the Grants object before waiting for space, so that its destructor aborts the put if the
+  // wait is interrupted.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
   without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });

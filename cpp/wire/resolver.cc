@@ -22,8 +22,8 @@
 namespace kvstore {
 namespace {
 
-// This flag is IFF_LOWER_UP, which glibc does not define. IFF_RUNNING is no substitute, because it
-// lags by up to a second.
+// This is the kernel's IFF_LOWER_UP flag, which glibc does not define. It reports link changes up
+// to a second sooner than IFF_RUNNING.
 constexpr unsigned kHasCarrier = 1 << 16;
 
 std::string ip_text(const sockaddr* address) {
@@ -61,8 +61,8 @@ struct Lookups {
     std::vector<std::string> ips;
   };
   const pid_t pid = getpid();
-  // A forked child lacks its parent's DNS lookup threads, so it creates its own Lookups object.
-  // This field points to the inherited object, which is no longer used.
+  // In a forked child, this points to the parent's Lookups object. The child cannot use that
+  // object, because its DNS threads do not survive the fork.
   Lookups* from_parent = nullptr;
   std::mutex mutex;
   std::map<std::string, Name> names;  // Guarded by mutex.

@@ -29,7 +29,7 @@ struct LocalAddress {
   std::string nic, ip;
   unsigned index = 0;  // The kernel identifies the NIC by this interface index.
   unsigned prefix_bits = 0;
-  bool is_running = false;  // The NIC's link is up.
+  bool is_running = false;  // This flag is true if the NIC's link is up.
   bool has_in_subnet(const std::string& other) const {
     return prefix_bits > 0 && common_bits(ip, other) >= prefix_bits;
   }
@@ -44,8 +44,8 @@ std::string peer_ip(int socket);
 // Returns the name of the local NIC that has this address, or "" if there is none.
 std::string nic_with(const std::string& ip);
 std::string peer_name(int socket);  // Returns the peer's IP address and port, for logging.
-// Returns a local IPv4 or IPv6 address that other hosts can reach, or "" if there is none. The
-// `beside` argument is another local IP address, and an address on the same NIC is preferred.
+// Returns a local IP address that other hosts can reach, or "" if there is none. It prefers the NIC
+// that has the address given as the second argument.
 std::string own_ip(bool ipv6, const std::string& beside);
 
 }  // namespace kvstore

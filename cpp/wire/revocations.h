@@ -1,6 +1,5 @@
-// Revocations holds the generation of each tenant's token. Revoking a token increments its
-// generation. Generations never decrease, so masters and nodes may exchange them in any order. The
-// class is thread-safe.
+// This thread-safe class counts how often each tenant's token has been revoked. The count is called
+// the token's generation. It only grows, so updates may arrive in any order.
 #pragma once
 
 #include <atomic>
@@ -29,8 +28,7 @@ class Revocations {
       const auto at = generations_.find(tenant);
       const bool is_new = at == generations_.end();
       if (generation <= (is_new ? 0 : at->second)) continue;
-      // Ignoring new tenants at the limit is safe, because masters also store at most kTenantsMax
-      // tenants.
+      // Cap the size of the map. No real revocation is lost, because masters enforce the same cap.
       if (is_new && generations_.size() == wire::kTenantsMax) continue;
       generations_[tenant] = generation;
       changes_.fetch_add(1);
@@ -43,8 +41,8 @@ class Revocations {
   }
   // Returns a change counter, which starts at 1 and rises whenever a generation does.
   uint64_t changes() const { return changes_.load(); }
-  // `*seen` is the caller's last value of changes(). If it is out of date, updates it and returns
-  // all token revocations. Otherwise returns an empty list.
+  // Returns all token revocations if any has changed since the caller's last call, or else an empty
+  // list. The caller keeps `*seen` between calls.
   std::vector<wire::Revocation> all_if_changed(uint64_t* seen) const {
     if (*seen == changes()) return {};
     const std::lock_guard lock(mutex_);

@@ -45,7 +45,7 @@ std::optional<Routes::Route> Routes::to(const std::string& ip, const std::string
   if (destination.empty()) return std::nullopt;
   const int family = is_ipv6(ip) ? AF_INET6 : AF_INET;
   std::vector<uint8_t> request(sizeof(nlmsghdr));
-  // Netlink's alignment needs no padding here, because all lengths are multiples of 4.
+  // No padding is needed, because every field already meets netlink's 4-byte alignment.
   const auto append = [&](std::span<const uint8_t> bytes) {
     std::ranges::copy(bytes, std::back_inserter(request));
   };

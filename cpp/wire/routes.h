@@ -11,8 +11,8 @@ class Routes {
   struct Route {
     unsigned nic = 0;  // Packets leave through the NIC with this interface index.
     bool has_gateway = false;
-    // This is the source address that the kernel would choose. It is empty if the query already
-    // named a source address.
+    // `source` is the source IP address that the kernel chose, or empty if the caller specified
+    // one.
     std::string source{};
   };
   Routes();
@@ -24,12 +24,12 @@ class Routes {
   Descriptor socket_;
 };
 
-// Returns whether a socket can safely be bound to this NIC when other NICs share its subnet. With
-// default sysctls it cannot: any NIC answers ARP for all local addresses, and a bound socket
-// ignores packets that arrive on another NIC.
+// Returns whether this NIC's sysctls make it safe to bind a socket to it. By default, another NIC
+// on the same subnet may answer ARP for this NIC's address, and the bound socket would then miss
+// its packets.
 bool stands_alone(const LocalAddress& local);
-// Binds an accepted socket to the NIC that has its local address, if several NICs share the
-// client's subnet. Otherwise the kernel would send all replies through the first of those NICs.
+// Makes an accepted socket reply through the NIC that the client connected to. If several NICs
+// share a subnet, the kernel would otherwise send all replies through the first one.
 void answer_by_own_nic(int socket);
 
 }  // namespace kvstore

@@ -20,9 +20,8 @@ constexpr size_t kDescriptorsMax = 4;  // One message can pass this many file de
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// Returns the flags for the next send or receive. A blocking socket call may last up to kIoSlice,
-// and could overshoot a nearer deadline. In that case this function does the waiting with ppoll(),
-// and returns MSG_DONTWAIT.
+// Returns the flags for the next send or receive. If the deadline is near, a blocking call could
+// overshoot it, so this function waits with ppoll() and returns MSG_DONTWAIT.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();
@@ -159,8 +158,7 @@ Delivery delivery_of(int fd) {
   tcp_info info{};
   memcpy(&info, words, std::min(sizeof info, sizeof words));
   const uint32_t not_sent = words[kNotSentAt];
-  // Unsent bytes are normal while the peer's receive window is full. If the window has room, they
-  // are a sign that the route is lost.
+  // If data stays unsent although the peer's receive window has room, the route is probably down.
   const bool stuck = not_sent > 0 && words[kWindowAt] >= std::min(not_sent, info.tcpi_snd_mss);
   return {info.tcpi_unacked == 0 && not_sent == 0, info.tcpi_unacked > 0 || stuck,
           std::min(info.tcpi_last_ack_recv, info.tcpi_last_data_recv) * kMillisecond,

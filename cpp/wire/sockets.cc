@@ -148,8 +148,8 @@ Descriptor& Descriptor::operator=(Descriptor&& other) noexcept {
 void Descriptor::reset() {
   if (fd_ < 0) return;
   const std::lock_guard lock(open_mutex);
-  // In a forked child, the fork handler has already closed fd_ and removed it from open_sockets().
-  // Closing it again could hit an unrelated file that reuses the number.
+  // Skip the close if the fork handler has already closed this descriptor, because its number may
+  // now belong to another file.
   if (open_sockets().erase(fd_) > 0) close(fd_);
   fd_ = -1;
 }
@@ -231,8 +231,8 @@ Descriptor open_socket(int family, std::string* error) {
   return socket;
 }
 
-// Binds the socket to a source address and NIC. The choice of port is left to connect(), which can
-// reuse one port for several destinations.
+// Binds the socket to a source address and NIC. connect() picks the source port later, which uses
+// up fewer ephemeral ports.
 bool bind_via(int fd, const Via& via, std::string* error) {
   if (!via.nic.empty()) bind_to_nic(fd, via.nic);
   if (via.ip.empty()) return true;
@@ -250,8 +250,8 @@ Descriptor connect_one(int family, const sockaddr* address, socklen_t bytes, con
   Descriptor socket = open_socket(family, error);
   if (!socket || !bind_via(socket.fd(), via, error)) return {};
   if (family != AF_UNIX) tune_tcp(socket.fd());
-  // If a unix socket's listen backlog is full, connect() fails with EAGAIN. That does not count as
-  // a refusal, because a retry may succeed.
+  // Only ECONNREFUSED shows that no server is listening. EAGAIN just means that a unix socket's
+  // backlog is full.
   int failed = connect(socket.fd(), address, bytes) == 0 ? 0 : errno;
   if (failed == EINPROGRESS) failed = finish_connect(socket.fd(), wait);
   if (failed != 0) {
@@ -306,7 +306,8 @@ Descriptor connect_to(const Address& address, const Via& via, const Deadline& wa
   for (size_t i = 0; i < ips.size(); ++i) {
     const Resolved found = resolve({ips[i], address.port, {}}, false, error);
     if (found == nullptr) continue;
-    // The remaining time is split evenly, so that one unresponsive address cannot use all of it.
+    // Give each IP address an equal share of the remaining time, so that an unresponsive one cannot
+    // use all of it.
     Deadline own = wait;
     const Nanos now = monotonic_now();
     if (own.deadline != kNever)

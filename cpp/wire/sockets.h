@@ -21,8 +21,8 @@
 
 namespace kvstore {
 
-// Descriptor owns a file descriptor. It is closed on destruction, and immediately in a forked
-// child.
+// Descriptor owns a file descriptor, and closes it on destruction. A forked child closes its copy
+// right after the fork.
 class Descriptor {
  public:
   Descriptor() = default;
@@ -79,7 +79,8 @@ struct Deadline {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
   Interrupt* interrupt = Interrupt::mine;
-  StallWatch* watch = nullptr;  // If the watch reports a stall, the wait returns Io::kLost.
+  // If set, `watch` ends the wait with Io::kLost when the connection stalls.
+  StallWatch* watch = nullptr;
 };
 
 // A blocked call checks its Deadline at this interval.
@@ -97,8 +98,7 @@ struct Via {
   std::string ip, nic;
   bool operator==(const Via&) const = default;
 };
-// Binds a socket to a NIC. Before Linux 5.7 this silently fails without CAP_NET_RAW, and only the
-// source address then influences the route.
+// Binds a socket to a NIC. Before Linux 5.7, this does nothing unless the process has CAP_NET_RAW.
 void bind_to_nic(int fd, const std::string& nic);
 
 // Returns a connected blocking socket whose system calls time out after kIoSlice. On failure,
@@ -121,12 +121,11 @@ bool spin_for_input(int fd, Nanos spin);
 // Returns true if the connection is still open and has no unread input. The call never blocks.
 bool idle_and_alive(int fd);
 
-// Delivery is the kernel's view of a TCP connection. A peer's kernel acknowledges bytes even while
-// its process is slow or frozen, so this distinguishes a failed path from a busy peer.
+// This struct holds a connection's TCP acknowledgement state. It distinguishes a network failure
+// from a busy peer, because a busy peer's kernel still acknowledges data.
 struct Delivery {
-  bool drained = true;  // The peer has acknowledged every byte written.
-  // The socket is waiting for a TCP acknowledgement. Waiting for room in the peer's receive window
-  // does not set this flag.
+  bool drained = true;  // If true, the peer has acknowledged every byte written.
+  // If true, the socket is waiting for a TCP acknowledgement, not merely blocked by flow control.
   bool awaited = false;
   Nanos quiet = 0;  // No packet has arrived for this long.
   Nanos round_trip = 0;
@@ -142,8 +141,8 @@ struct Moved {
 };
 Moved receive_some(int fd, std::span<iovec> pieces);
 Moved send_some(int fd, std::span<const iovec> pieces, std::span<const int> descriptors = {});
-// Sends part of a file without copying it, so the socket references the file's pages until the peer
-// has read them. REQUIRES: SIGPIPE is blocked.
+// Sends part of a file with zero copy. The file's bytes must not change until the peer has read
+// them. REQUIRES: SIGPIPE is blocked.
 Moved lend_some(int fd, int file, uint64_t offset, size_t bytes);
 // Returns the next pending connection, or nullopt. `*exhausted` is set if the process or the host
 // has run out of file descriptors or memory.
@@ -151,8 +150,9 @@ std::optional<Descriptor> accept_from(int listener, bool* exhausted);
 
 // PeerProcess identifies the process at the other end of a unix socket.
 struct PeerProcess {
-  pid_t pid = 0;       // The pid is zero if the process is in another container's PID namespace.
-  uint64_t inode = 0;  // The pidfd's inode identifies the process uniquely since Linux 6.9.
+  pid_t pid = 0;  // The pid is zero if the process is in another container's PID namespace.
+  // `inode` is the pidfd's inode number, which is unique per process since Linux 6.9.
+  uint64_t inode = 0;
   // The pidfd becomes readable when the process dies. It is unset if the kernel provides none.
   Descriptor pidfd;
   bool is(const PeerProcess& other) const { return pid == other.pid && inode == other.inode; }

@@ -15,8 +15,9 @@ namespace kvstore {
 class Token {
  public:
   struct Secrets {
-    std::string current;              // The secret is empty if no token is configured.
-    std::optional<std::string> also;  // A server also accepts this secret during a rotation.
+    std::string current;  // The secret is empty if no token is configured.
+    // This is a second secret that the server accepts during a token rotation.
+    std::optional<std::string> also;
   };
 
   Token() = default;

@@ -18,7 +18,8 @@ namespace {
 constexpr unsigned kMajor = 1, kMinor = 10;  // We request this version of the UCX API.
 constexpr std::pair kRdmaRelease(1U, 16U);
 constexpr int kPauseMs = 50;
-constexpr uint64_t kPageBytesMax = 65536;  // Pages can be this large on aarch64.
+// This is the largest OS page size that we expect (on aarch64).
+constexpr uint64_t kPageBytesMax = 65536;
 
 // This struct holds the process-wide UCX state. If loading UCX or opening a NIC fails, the next
 // call tries again.
@@ -26,7 +27,7 @@ struct Opened {
   std::atomic_flag has_warned;  // The warning about multiple UCX copies is logged only once.
   std::mutex mutex;
   // The mutex guards the fields below.
-  std::string beside;  // Fabric::look_at() sets this file path of an alternative UCX library.
+  std::string beside;  // This is the path of an alternative UCX library, set by Fabric::look_at().
   std::unique_ptr<const UcxLibrary> library;
   std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // The key is the NIC's name.
 };
@@ -107,13 +108,14 @@ Fabrics Fabric::open_all(std::string* error) {
   return fabrics;
 }
 
-// Lists the RDMA NICs that are up and that UCX_NET_DEVICES and UCX_TLS allow. If there are none and
-// UCX_NET_DEVICES names several devices, the TCP devices are listed instead.
+// Lists the active RDMA NICs that UCX may use. Without RDMA, lists the TCP devices if
+// UCX_NET_DEVICES names more than one.
 bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context("", error)) return false;
   const std::string printed = resources();
   *nics = devices_in(printed, true);
-  // UCX 1.13 aborts when an endpoint is closed before it has connected.
+  // Refuse RDMA on old UCX versions: 1.13 aborts the process if an endpoint is closed while it is
+  // connecting.
   if (!nics->empty() && release_ < kRdmaRelease) {
     *error = "UCX " + version_ +
              " can end this process when an RDMA link fails, so it is refused for " +
@@ -148,9 +150,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   const auto set = [&](const char* name, const std::string& value, const char* what) {
     return worked(library_.modify_config(config, name, value.c_str()), what, error);
   };
-  // On Soft-RoCE, use TCP instead of RDMA datagrams (UD) for connection setup and keepalives.
-  // Sending a datagram while the link is down puts the queue pair into an error state, and UCX then
-  // aborts the process.
+  // On Soft-RoCE, use TCP instead of RDMA datagrams for UCX's control messages. UCX aborts the
+  // process if it sends a datagram while the link is down.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "disable datagram transports"))
     return false;
@@ -164,15 +165,14 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
                          kinds.find(",tcp") != std::string::npos);
   const char* const no_block = release_ >= kRdmaRelease ? "TCP_CONN_NB" : "CONN_NB";
   if ((has_tcp || !netdev.empty()) && !set(no_block, "y", "connect without blocking")) return false;
-  // Turn off UCX's RoCE reachability check. UCX 1.22 looks up all routes on the first NIC's
-  // interface, so it wrongly finds the other NICs unreachable. kvstore probes each network path
-  // itself anyway.
+  // Disable UCX's RoCE reachability check, because UCX 1.22 wrongly reports all NICs but the first
+  // as unreachable. kvstore probes each network path itself.
   const bool checks_routes = release_ >= std::pair(1U, 19U) && is_rdma(nic_);
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
     return false;
-  // By default a worker fills its receive queues with 4,096 buffers of 8 KiB each. RDMA reads use
-  // none of them, so shorter queues save memory.
+  // Shorten UCX's receive queues to save memory. They hold 4,096 buffers of 8 KiB by default, and
+  // RDMA reads do not use them.
   if (is_rdma(nic_) && ucx_settings("_RX_QUEUE_LEN").empty() &&
       !set("IB_RX_QUEUE_LEN", "512", "shorten its queues"))
     return false;
@@ -184,9 +184,8 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// If UCX has selected an AWS EFA device, reopens the UCX context without it, unless the user has
-// explicitly enabled EFA's `srd` transport. With srd, a failed read may still overwrite its buffer
-// later.
+// Reopens the UCX context without AWS EFA devices, unless the user has opted in to EFA. On EFA, a
+// read that was reported as failed may still write to its buffer later.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;
@@ -205,9 +204,8 @@ bool Fabric::leave_out_srd(std::string* error) {
   return open_context(others, error);
 }
 
-// Returns why GPUDirect RDMA is unsafe in this process, or null if it is safe. The rules are strict
-// because data that a NIC writes directly to GPU memory is not checksummed, so corruption would go
-// unnoticed.
+// Returns why GPUDirect RDMA is unsafe in this process, or null if it is safe. The checks are
+// strict because GPUDirect bypasses our checksums.
 const char* Fabric::gpudirect_refusal() const {
   if (has_srd_) return "a read over EFA's srd may arrive after it has failed";
   if (loaded_ucx_copies().size() > 1) return "the process has loaded several copies of UCX";
@@ -228,8 +226,8 @@ bool Fabric::start(std::string* error) {
   address_.assign(static_cast<const char*>(address), bytes);
   constexpr uint64_t kMemoryKinds = 4, kCuda = 2;
   ContextReport report{kMemoryKinds, 0, 0, 0, {}};
-  // GPUDirect needs UCX's newer protocols (UCX_PROTO_ENABLE). With the older ones, UCX completes
-  // small reads with a CPU copy, which cannot write to GPU memory.
+  // GPUDirect requires UCX_PROTO_ENABLE. Without it, UCX completes small reads with a CPU copy,
+  // which cannot write to GPU memory.
   const std::string choice = ucx_settings("_PROTO_ENABLE");
   const bool chooses_well = release_ >= kRdmaRelease && (choice.empty() || choice.ends_with("y"));
   knows_gpus_ = chooses_well && library_.ask_context(context_, &report) == kUcxDone &&
@@ -271,9 +269,8 @@ Fabric::~Fabric() {
   if (context_ != nullptr) library_.close_context(context_);
 }
 
-// Runs the fabric's progress thread, which serves peers' reads. The thread also polls the worker
-// for our own reads (reader_), because UCX sends keepalives, and so detects dead peers, only while
-// a worker is polled.
+// Runs the progress thread, which serves peers' reads. It also polls our outgoing connections,
+// because UCX detects dead peers only while it is polled.
 void Fabric::progress() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
@@ -366,8 +363,8 @@ bool Fabric::is_lent(Range range) const {
   });
 }
 
-// Splits reads so that no destination buffer spans two RDMA memory registrations. For such a
-// buffer, UCX would register both memory regions again as a single one.
+// Splits reads at the boundaries of registered memory regions. A read that crossed a boundary would
+// make UCX register both regions again.
 std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());

@@ -2,13 +2,16 @@
 // shared memory or TCP otherwise. UCX is loaded at run time, so the rest of kvstore works without
 // it. Only ucx.cc (contexts and memory) and ucx_reads.cc (connections and reads) call it.
 //
-// Each NIC has its own Fabric, because a UCX connection over several NICs fails as soon as one NIC
-// does, and UCX picks the dead NIC again on reconnecting. An RDMA NIC has two UCX workers: one
-// serves peers, and one reads from them. Over TCP each connection has its own worker, since only
-// destroying a worker closes its sockets.
+// Each NIC has its own Fabric, because a UCX connection that spans several NICs cannot recover when
+// one of them fails.
 //
-// All transfers are reads started by the receiver, and no process writes to a peer's memory. Once
-// read() has returned, delayed data therefore cannot overwrite its destination buffers.
+// An RDMA NIC has two UCX workers: one for incoming reads, and one for outgoing reads.
+//
+// Over TCP, each connection has its own UCX worker, because destroying the worker is the only way
+// to close its sockets.
+//
+// Data is always pulled by the receiver, never pushed by the sender. A slow sender therefore cannot
+// overwrite a buffer after the receiver has timed out.
 //
 // A Fabric is thread-safe. It owns its connections, its memory registrations and a progress thread,
 // which also serves peers' reads on transports that lack one-sided reads.
@@ -79,17 +82,15 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::string key_;
   };
   std::unique_ptr<Region> lend(std::span<uint8_t> memory, std::string* error);
-  // A node sets has_pool once its whole memory pool is registered for RDMA on this NIC. Before
-  // that, every read into the pool would need a memory registration of its own.
+  // This flag is true once the node's whole memory pool is registered with this NIC. Until then,
+  // each RDMA read would have to register its own buffer.
   std::atomic<bool> has_pool{false};
-  // This flag is set while an RDMA memory registration holds the mutex, which can take minutes. New
-  // reads wait for the flag to clear instead of blocking on the mutex, so that they can still time
-  // out.
+  // This flag is true during an RDMA memory registration, which can hold the mutex for minutes.
+  // Reads poll the flag before locking the mutex, so that they can still time out.
   std::atomic<bool> is_held_up{false};
 
-  // A StagingBuffer is RDMA-registered memory for blocks in transit. It is freed only with the
-  // Fabric, because registering memory is slow, and because a peer may still be reading the buffer
-  // after a timeout.
+  // A StagingBuffer is an RDMA bounce buffer. It lives as long as the Fabric, because registering
+  // memory is slow and a peer may still be reading it after a timeout.
   struct StagingBuffer {
     std::unique_ptr<uint8_t[]> allocation;
     std::span<uint8_t> memory;  // The memory is page-aligned, so it can be pinned for a GPU.
@@ -102,11 +103,10 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   StagingBuffer* take_staging(uint64_t bytes, std::string* error);
   void give_staging(StagingBuffer* staging);
 
-  // Names the UCX lanes used to read from `address`, such as "rc_mlx5/mlx5_0:1", or returns "" if
-  // no connection can be made. Without one-sided reads, `*emulated` is set and the text ends in
-  // "(reads emulated by messages)".
+  // Returns the UCX transports used to reach `address`, such as "rc_mlx5/mlx5_0:1", or "" if it is
+  // unreachable. Sets `*emulated` if they do not support one-sided reads.
   std::string lanes(const std::string& address, bool* emulated);
-  // Returns why the NIC must not read and write a GPU's memory, or null if it may.
+  // Returns why GPUDirect RDMA must not be used, or null if it is safe.
   const char* gpudirect_refusal() const;
 
   struct Copy {
@@ -115,9 +115,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t bytes;
     const std::string* key;  // The remote key must cover the whole source range.
   };
-  // Reads from the peer at `address`, and returns kDone only if every copy completed. A posted RDMA
-  // read can only be cancelled by closing the connection, so the call waits up to
-  // timing.network.rdma_finish past the deadline for such reads to finish.
+  // Reads from the peer at `address`, and returns kDone if every copy completed. After the
+  // deadline, RDMA reads in flight get a grace period (timing.network.rdma_finish), because
+  // cancelling them would close the connection.
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -125,23 +125,24 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;
     uint64_t bytes;
   };
-  // A UcxConnection links this fabric to a peer's. An RDMA connection is slow to set up, so all
-  // reads share it. If reads are emulated by messages, each concurrent read has its own.
+  // This struct is a connection to one peer. Concurrent reads share an RDMA connection, because it
+  // is slow to set up. Without RDMA, each concurrent read uses a separate connection.
   struct UcxConnection {
     const UcxLibrary& library;
     const std::string address;
-    // The connection has its own worker, or shares reader_. close() sets the pointer to null.
+    // `worker` is the UCX worker that drives this connection, or null after close(). It may be
+    // shared with other connections.
     void* worker = nullptr;
-    void* endpoint = nullptr;  // cut() sets the endpoint to null.
+    void* endpoint = nullptr;  // The endpoint is null once it has been closed.
     std::string lanes;
-    bool reads = false;  // The connection supports one-sided reads.
+    bool reads = false;  // If true, the connection supports one-sided reads.
     bool lost = false;
     bool used = false;
     size_t users = 0;
-    size_t posted = 0;   // UCX has not yet completed this many requests.
+    size_t posted = 0;   // This is the number of UCX requests in flight.
     size_t awaited = 0;  // The current read still needs this many replies.
     size_t owed = 0;     // This many replies are outstanding, including those of abandoned reads.
-    Nanos moved = 0;     // The connection last had traffic or became idle at this time.
+    Nanos moved = 0;     // This is the time of the connection's last activity.
     // This is the sequence number of the latest read request. Replies with any other number are
     // dropped.
     uint32_t question = 0;
@@ -149,7 +150,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     std::vector<Copy> asked;
     std::map<std::string, void*> keys;  // This cache maps packed remote keys to unpacked ones.
   };
-  struct Reading {  // A Reading counts one call's outstanding requests on a shared connection.
+  struct Reading {  // This struct counts the RDMA requests that one read() call has in flight.
     UcxConnection& connection;
     size_t posted = 0;
   };
@@ -188,7 +189,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
   void give_connection(std::shared_ptr<UcxConnection> connection);
-  // Closes expired connections. Returns false while an idle connection still expects replies.
+  // Closes expired connections. Returns false if replies to abandoned reads are still outstanding.
   bool drain();
   bool outlives_idling(UcxConnection& connection);
   void cut(UcxConnection& connection);

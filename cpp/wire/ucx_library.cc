@@ -113,8 +113,8 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma) {
                              : last.starts_with("tcp/");
     if (wanted && std::ranges::count(devices, device) == 0) devices.push_back(device);
   }
-  // The NICs are sorted because two peers pair them by list position, and UCX 1.13 lists them in
-  // arbitrary order.
+  // Sort the NICs, because peers pair their NICs by index and UCX 1.13 lists them in arbitrary
+  // order.
   std::ranges::sort(devices);
   return devices;
 }

@@ -69,8 +69,8 @@ inline constexpr uint32_t kCallbackField = 2, kOfField = 4, kFlagsField = 16;
 inline constexpr uint32_t kCloseAtOnce = 1;  // This flag closes an endpoint without flushing it.
 // These send flags give the receiver a reply endpoint, and force UCX's eager protocol.
 inline constexpr uint32_t kWithOrigin = 1, kEager = 2;
-// These are bits of MessageOrigin::mask. kOriginThere means that the reply endpoint is set.
-// kStillToCome means that the message's data has not arrived yet (UCX's rendezvous protocol).
+// These flags describe a received UCX message. kOriginThere means that it has a reply endpoint, and
+// kStillToCome means that its data has not arrived yet.
 inline constexpr uint64_t kOriginThere = 1, kStillToCome = 1 << 17;
 
 inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // UCX's error statuses are negative.
@@ -111,16 +111,16 @@ struct UcxLibrary {
   int8_t (*request_status)(void* request);
   void (*free_request)(void* request);
 
-  // Loads UCX permanently, or returns null and sets `*error`. It prefers a UCX that is already
-  // loaded, then the system's, then the library at the given path. If that path is a renamed
-  // library bundled in a wheel such as NIXL's, it is preferred to the system's, because NIXL would
-  // load it anyway.
+  // Loads UCX permanently, or returns null and sets `*error`. If the process has already loaded
+  // UCX, that copy is used.
+  //
+  // The path argument is normally a fallback for hosts without UCX. A copy bundled with NIXL takes
+  // priority over the system's UCX, so that the process does not end up loading both.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
-// Returns the paths of the UCX libraries in this process, in load order. Having several is unsafe:
-// each hooks munmap to invalidate its cached RDMA memory registrations, but only the hook installed
-// last is called.
+// Returns the paths of the loaded UCX libraries, in load order. Loading several is unsafe, because
+// only the last one is notified of munmap() and the others keep stale RDMA registrations.
 std::vector<std::string> loaded_ucx_copies();
 
 // A non-blocking UCX call returns a request, null if it has already completed, or a small negative
@@ -138,14 +138,14 @@ std::string printed_by(const std::function<void(FILE*)>& print);
 // "resource 3  :  md 2  dev 1  flags -- rc_verbs/mlx5_0:1".
 std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 
-// Returns whether the user has enabled AWS EFA's `srd` transport in UCX_TLS. EFA is opt-in because,
-// after a connection failure, UCX reports reads as cancelled while the NIC may still write to their
-// buffers.
+// Returns whether the user has enabled AWS EFA (`srd`) in UCX_TLS. EFA is opt-in because a
+// cancelled read may still write to its buffer.
 bool is_srd_asked_for();
 
-// Names a connection's UCX lanes that support one-sided reads. If there are none, names all lanes
-// and sets `*reading` to false. `printed` is UCX's description of the endpoint, with lines like
-// "lane[0]:  1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
+// Parses UCX's description of an endpoint, and returns the lanes that support one-sided reads. If
+// none does, returns all lanes and sets `*reading` to false.
+//
+// UCX prints each lane like "lane[0]: 1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
 std::string lanes_in(const std::string& printed, bool* reading);
 
 // Returns the UCX environment variables whose names end in `ending`, in the form "UCX_TLS=tcp".

@@ -14,11 +14,11 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kInFlightMax = 256;  // One emulated read request names at most this many ranges.
-// A connection has at most this many RDMA reads in flight. The limit leaves room in the 256-entry
-// send queue, because UCX must post one more request to cancel the reads.
+// A connection has at most this many RDMA reads in flight. The 256-entry send queue must never fill
+// up, because UCX needs a free entry to cancel reads.
 constexpr size_t kPostedMax = 128;
-// Each non-RDMA connection has its own UCX worker. When the number of such workers exceeds this
-// limit, idle connections are closed.
+// Idle non-RDMA connections are closed when more than this many are open, because each one needs
+// its own UCX worker.
 constexpr size_t kWorkersMax = 256;
 // A connection caches at most this many RDMA remote keys. Each memory region that the peer has
 // registered has its own key.
@@ -38,8 +38,8 @@ bool is_port_down(const std::string& nic) {  // `nic` has the form "mlx5_0:1".
   return state == kDown;
 }
 
-// Pads a peer's remote key or address with zeros. UCX trusts the lengths encoded in them, so it
-// could read past the end of a truncated one.
+// Pads a peer's remote key or address with zeros, so that UCX does not read out of bounds if the
+// peer sent truncated data.
 std::string padded_copy(const std::string& packed) {
   constexpr size_t kPadding = 1024;
   return packed + std::string(kPadding, '\0');
@@ -71,14 +71,13 @@ std::shared_ptr<Fabric::UcxConnection> Fabric::take_connection(const std::string
 
 std::shared_ptr<Fabric::UcxConnection> Fabric::open_connection(const std::string& address) {
   if (reader_ != nullptr) {
-    // Do not connect over a link that is down: the attempt would leak resources in the shared
-    // worker.
+    // Do not connect while the link is down, because the failed attempt would leak UCX resources.
     if (is_port_down(nic_)) return nullptr;
     auto connection = std::make_shared<UcxConnection>(library_, address, reader_);
     if (!open_endpoint(*connection)) return nullptr;
     if (connection->reads) return connection;
-    // This connection lacks one-sided reads. Emulating them needs a dedicated UCX worker, so
-    // reconnect with one.
+    // One-sided reads are unavailable, so reconnect with a dedicated UCX worker that emulates them
+    // with messages.
     close(*connection);
   }
   auto connection = std::make_shared<UcxConnection>(library_, address);
@@ -117,9 +116,8 @@ void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
   drain();
 }
 
-// Receives the replies still due on idle connections, and then closes expired or surplus
-// connections. The order matters: a peer with UCX 1.13 crashes if it replies on a connection that
-// we have closed.
+// Closes idle connections that are no longer needed. It first receives their outstanding replies,
+// because a peer running UCX 1.13 crashes if it replies on a closed connection.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
   const auto busy = [&](const std::shared_ptr<UcxConnection>& connection) {
@@ -148,11 +146,11 @@ bool Fabric::drain() {
   return drained;
 }
 
-// Returns whether to keep an idle connection. RDMA connections are slow to set up, so they are kept
-// while the peer is alive. To check the peer, the worker is polled repeatedly, because UCX runs its
-// keepalive only on every 32nd poll.
+// Returns whether to keep an idle connection. An RDMA connection is slow to set up, so it is kept
+// as long as the peer is alive.
 bool Fabric::outlives_idling(UcxConnection& connection) {
   if (!connection.reads || connection.posted > 0) return false;
+  // Poll repeatedly, because UCX checks that the peer is alive only on every 32nd poll.
   for (int step = 0; step < kStepsMax && !connection.lost; ++step)
     library_.progress(connection.worker);
   connection.moved = monotonic_now();
@@ -176,7 +174,7 @@ void Fabric::cut(UcxConnection& connection) {
 void Fabric::close(UcxConnection& connection) {
   if (connection.worker == nullptr) return;
   cut(connection);
-  // A read request may still be in flight, and its callback refers to the connection.
+  // Wait for requests in flight, because their callbacks still use the connection.
   while (connection.posted > 0) library_.progress(connection.worker);
   for (const auto& [packed, key] : connection.keys) library_.free_key(key);
   void* const worker = std::exchange(connection.worker, nullptr);
@@ -328,10 +326,10 @@ void Fabric::posted_done(void* request, int8_t status, void* of) {
   connection.library.free_request(request);
 }
 
-// Emulates RDMA reads by sending one request, which the peer answers with a message per byte range.
-// UCX's built-in emulation is not used, because it crashes the peer if the reader dies mid-read. To
-// keep the peer's queue short, nothing is sent until all earlier replies have arrived.
+// Emulates RDMA reads with request and reply messages. UCX's built-in emulation is not used,
+// because it crashes the peer if the reader dies mid-read.
 size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
+  // Send one request at a time, so that the peer's queue stays short.
   if (copies.empty() || connection.posted + connection.owed > 0) return 0;
   const auto some = copies.first(std::min(copies.size(), kInFlightMax));
   connection.asked.assign(some.begin(), some.end());
@@ -358,8 +356,8 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    // This is the index of the requested byte range. The value kInFlightMax means that the range
-    // was refused, because it is outside registered memory.
+    // `range` is the index of the requested byte range, or kInFlightMax if the request was outside
+    // registered memory.
     uint32_t range;
   };
   Fabric& fabric;
@@ -408,7 +406,7 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   connection.moved = monotonic_now();
   Answer::Header about{};
   if (header_bytes == sizeof about) std::memcpy(&about, header, sizeof about);
-  // The read that requested this reply has been abandoned.
+  // Drop a reply to a read that has been abandoned.
   if (about.question != connection.question || connection.asked.empty()) return kUcxDone;
   const bool whole = (origin->mask & kStillToCome) == 0;
   if (whole && about.range < connection.asked.size() &&

@@ -144,7 +144,8 @@ struct FrameHeader {
   uint64_t payload_bytes = 0;
   uint64_t request = 0;  // A reply carries the number of its request.
   TraceId trace{};       // A reply echoes its request's trace id, which is zero without tracing.
-  uint16_t version = 1;  // The wire version comes from the connection, and is not transmitted.
+  // `version` is the connection's wire version. It is not part of the encoded header.
+  uint16_t version = 1;
 };
 inline constexpr size_t kHeaderBytes = 4 + 2 + 2 + 4 + 4 + 8 + 8 + 16;
 
@@ -167,22 +168,23 @@ struct Hello {
   // If true, this is an additional data connection for an existing session. If false, it is the
   // session's main (control) connection.
   bool data = false;
-  bool wants_memory = false;  // The client asks to map the pool, which needs a unix socket.
+  // If true, the client asks for shared-memory access, which needs a unix socket.
+  bool wants_memory = false;
   Nonce nonce{};
   // Zero requests a new session. A client passes an existing session's id to add a data connection,
   // or to resume the session after reconnecting.
   Id session;
-  // A node picks a random epoch at each start. The client sends the last one that it saw, or zero.
+  // `epoch` is the random id that the node picked at startup, or zero if the client has not seen it
+  // yet.
   uint64_t epoch = 0;
   // The record is the serialised description of the client's namespace (model, layout, tenant and
   // so on). Its SHA-256 identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // The server normally identifies the namespace by hashing `record`. A client with a secret salt
-  // leaves the salt out of the record, and sends the hash here instead. The field is sent only if
-  // version_min >= 2.
+  // `digest` is the namespace's id. A client sends it if the namespace has a secret salt, because
+  // the server then cannot compute the id itself. It needs version_min >= 2.
   std::string digest{};
-  // A client that uses a tenant token names the tenant here. This also needs version_min >= 2.
+  // `tenant` is the tenant whose token the client uses, if any. It needs version_min >= 2.
   std::string tenant{};
   void fields(auto& c) {
     c(version_min)(version_max)(data)(wants_memory)(nonce)(session)(epoch)(record)(part_bytes);
@@ -220,14 +222,14 @@ struct Welcome {
   uint32_t namespace_version = 0;
   uint64_t lease_ns = 0;
   uint64_t pool_bytes = 0;
-  // This is the size of the shared memory that holds the pool's slot headers, or zero if the client
-  // does not get shared memory.
+  // `header_bytes` is the size of the shared memory that holds block metadata, or zero without
+  // shared memory.
   uint64_t header_bytes = 0;
   uint64_t view_bytes_max = 0;
   bool taken_over = false;
   // Clients on the node's host can use this unix socket. The path may be empty.
   std::string socket;
-  bool master = false;  // The server is a master, not a node.
+  bool master = false;  // If true, the server is a master rather than a node.
   void fields(auto& c) {
     c(session)(epoch)(namespace_version)(lease_ns)(pool_bytes)(header_bytes);
     c(view_bytes_max)(taken_over)(socket)(master);
@@ -256,8 +258,8 @@ struct Refusal {
   void fields(auto& c) { c(why, static_cast<uint8_t>(Why::kStopping) + 1)(message); }
 };
 
-// Returns the HMAC-SHA256 of the sender's role and both handshake messages, keyed by the token. An
-// attacker can therefore neither reflect a proof to its sender nor alter a message in transit.
+// Returns an HMAC-SHA256 that proves knowledge of the token. It covers both handshake messages to
+// prevent tampering, and the sender's role to prevent reflection attacks.
 Digest prove(const std::string& token, bool node, const Hello& hello, const Challenge& challenge);
 bool equal(const Digest& a, const Digest& b);  // Compares two digests in constant time.
 

@@ -1,5 +1,5 @@
-// These messages of wire version 4 avoid resending a long prompt's keys for every put, KV group and
-// rank (docs/wire.md).
+// These messages let a client send a long prompt's block keys once instead of repeatedly. They were
+// added in wire version 4 (docs/wire.md).
 #pragma once
 
 #include "wire/wire.h"
@@ -8,17 +8,17 @@ namespace kvstore::wire {
 
 // ---- registering a long prefix (node/registered_prefixes.h) -------------------------------------
 
-// A `Chain` request registers a prompt's leading block keys with the node, so that later puts can
-// send a short id instead of those keys. It also marks the blocks as recently used.
+// A `Chain` request registers a prompt prefix with the node, so that later puts can send a short id
+// instead of the prefix's keys. It also marks the blocks as recently used.
 struct Chain {
   static constexpr Type kType = Type::kChain;
-  // To extend a prefix that is already registered, the client passes its chain_id(). Zero starts a
-  // new prefix.
+  // `after` is the id of a registered prefix to which `keys` is appended, or zero to start a new
+  // prefix.
   uint64_t after = 0;
   std::vector<BlockKey> keys{};
   std::vector<uint16_t> depths{};  // Each entry is the position of that key's block in its prompt.
-  // If true, the client is putting these blocks again. If false, they merely precede the blocks
-  // that it is putting.
+  // If true, these blocks are part of the client's current put. If false, they are only the prefix
+  // before it.
   bool used = false;
   uint8_t replicas = 1;  // `replicas` and `hands_over` mean the same as in Reserve.
   bool hands_over = false;
@@ -28,8 +28,8 @@ struct Chain {
 };
 struct Chained {
   static constexpr Type kType = Type::kChained;
-  // If false, the node can no longer guarantee that it holds the whole registered prefix, and the
-  // client must send the prefix's keys again.
+  // If false, the prefix's registration is no longer valid, and the client must send its keys
+  // again.
   bool known = false;
   std::vector<uint8_t> held{};  // Each entry is 1 if the node holds that key's block, or else 0.
   void fields(auto& c) { c(known).list(held, kBatchBlocksMax); }
@@ -39,24 +39,28 @@ struct Chained {
 
 inline constexpr uint32_t kGroupsMax = 1024, kSizesMax = 8;
 
-// A Group tells the server how to derive one KV group's block keys from the prompt's keys. The
-// server takes every `step`th key, XORs it with `mask`, and writes the rank and tensor-parallel
-// size into the key's last bytes.
+// This struct tells the server how to derive one KV group's block keys from the prompt's keys.
+//
+// To derive a KV group's keys, the server takes every `step`th key of the prompt and XORs it with
+// `mask`. It then writes the rank and TP size into the key's last bytes.
 struct Group {
   BlockKey mask{};
   uint32_t step = 1;
-  // If nonzero, this KV group is searched only near the end of the prefix that the first KV group
-  // matched, namely in its last `reach` keys.
+  // If `reach` is nonzero, this KV group's lookup covers only the last `reach` keys of the matched
+  // prefix. The first KV group determines that prefix.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};
-  // With a sliding window, a hit needs only the blocks of the last `window` keys. Zero means all.
+  // `window` is the length of the sliding attention window, counted in keys. Zero means full
+  // attention.
   uint32_t window = 0;
   void fields(auto& c) { c(mask)(step)(reach).list(sizes, kSizesMax)(window); }
 };
-// This struct has one entry per block of a KV group: the tensor-parallel size at which the block is
-// cached for all ranks, or zero on a miss. If several sizes qualify, the first one requested wins.
+// This struct holds the lookup result for one KV group. Each entry is the tensor-parallel size at
+// which that block is cached, or zero on a miss.
 struct Writers {
+  // A block counts as cached only if the shards of all ranks are present. If it is cached at
+  // several TP sizes, the one listed first in the request is returned.
   std::vector<uint16_t> sizes;
   void fields(auto& c) { c.list(sizes, kBatchBlocksMax); }
 };
@@ -74,7 +78,7 @@ struct MatchGroups {
 struct GroupsMatched {
   static constexpr Type kType = Type::kGroupsMatched;
   std::vector<Writers> writers;  // There is one entry per KV group.
-  uint32_t on_disk = 0;  // Of the blocks that were counted as hits, this many are on the SSD tier.
+  uint32_t on_disk = 0;          // `on_disk` is the number of hit blocks that are on the SSD tier.
   uint32_t namespace_version = 0;
   void fields(auto& c) { c.list(writers, kGroupsMax, 4)(on_disk)(namespace_version); }
 };

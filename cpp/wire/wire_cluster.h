@@ -40,7 +40,8 @@ struct ClusterNode {
   std::string address;
   std::string host;  // Nodes on the same machine have the same `host`.
   uint64_t capacity_bytes = 0;
-  bool suspect = false;  // The node has not reported recently, so clients read from it last.
+  // If true, the node has not reported recently, so clients prefer other replicas.
+  bool suspect = false;
   NodeCounts counts;
   void fields(auto& c) {
     c(number)(epoch)(address, 1024)(host, 1024)(capacity_bytes)(suspect)(counts);
@@ -48,12 +49,11 @@ struct ClusterNode {
   std::vector<std::string> paths{};  // A node with several addresses lists them here.
   void fields3(auto& c) { c.list(paths, kPathsMax, 4, kAddressBytesMax); }
   uint16_t version = 0;  // The node speaks this wire version. Zero means unknown.
-  // The node's blocks can survive a restart, either on SSD or in a DRAM pool that outlives the
-  // process.
+  // If true, the node's blocks can survive a restart, for example on SSD.
   bool keeps = false;
   void fields4(auto& c) { c(version)(keeps); }
-  // The node may still hold blocks that were removed while it was unreachable, so clients must not
-  // read from it.
+  // If true, clients must not read from this node, because it may have missed requests to remove
+  // blocks.
   bool fenced = false;
 };
 
@@ -62,30 +62,31 @@ struct ClusterNode {
 struct Locate {
   static constexpr Type kType = Type::kLocate;
   std::vector<BlockKey> keys;
-  bool run = true;           // The lookup stops at the first key that no node holds.
-  bool counted = false;      // The lookup is a prefix match, and counts in the hit statistics.
+  bool run = true;           // If true, the lookup stops at the first missing block.
+  bool counted = false;      // If true, the lookup counts as a prefix match in the hit statistics.
   uint64_t map_version = 0;  // This is the version of the node list that the client has cached.
   void fields(auto& c) { c.list(keys)(run)(counted)(map_version); }
   // If true, the reply includes each node's NodeState even if the client's node list is up to date.
   bool wants_states = false;
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
-  // Both fields are for the hit statistics. `block_tokens` is the number of tokens per key. A block
-  // is a hit only if all ranks have it, so `held_max` caps the hit count at the prefix length found
-  // for the other ranks.
+  // These fields are used only for the hit statistics. `block_tokens` is the number of tokens per
+  // block. `held_max` caps the number of hit blocks, so that blocks which another rank lacks are
+  // not counted.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // These are the prompt's keys before `keys`, which the client skips. They are not looked up, and
-  // are sent only if the match counts in the hit statistics.
+  // `head` holds the keys of the prompt's skipped prefix. The master does not look them up. They
+  // are sent only if the `counted` flag is set.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   // The client asks for the complete list of the cluster's nodes, because it is about to remove or
   // overwrite blocks on all of them.
   bool wants_membership = false;
-  // If `groups` is not empty, the master matches all KV groups, as for a MatchGroups request. The
-  // `run` and `counted` flags must then be equal. If both are true, the reply also says which nodes
-  // hold the first group's blocks for `rank`, at the preferred tensor-parallel size.
+  // `groups` lists the KV groups to match, as in a MatchGroups request. If it is not empty, the
+  // `run` and `counted` flags must be equal.
   std::vector<Group> groups{};
   bool gaps = false;
+  // In a prefix match across KV groups, the reply locates only this rank's blocks of the first
+  // group.
   uint16_t rank = 0;
   std::vector<uint32_t> without{};  // The match ignores these nodes, which the caller cannot reach.
   void fields4(auto& c) {
@@ -94,25 +95,26 @@ struct Locate {
 };
 struct HeldRun {
   uint32_t blocks = 0;
-  // Each of these nodes holds all blocks in this range of consecutive blocks.
+  // `nodes` lists the nodes that hold this whole range of blocks.
   std::vector<uint32_t> nodes;
   uint32_t on_disk = 0;  // The last `on_disk` entries of `nodes` hold the blocks on SSD.
   void fields(auto& c) { c(blocks).list(nodes, kNodesMax)(on_disk); }
 };
-// The `Located` reply says which nodes hold the requested blocks. It includes the node list only if
-// the client's copy is outdated. The `settled` flag is false while the master's index is
-// incomplete, because the master has just started or a node has just joined.
+// The `Located` reply says which nodes hold the requested blocks. It includes the cluster's node
+// list if the client's copy is outdated.
 struct Located {
   static constexpr Type kType = Type::kLocated;
   std::vector<HeldRun> runs;
   uint64_t map_version = 0;
   std::vector<ClusterNode> nodes;
+  // If false, the master's index is still incomplete, because the master has just started or a node
+  // has just joined.
   bool settled = true;
   void fields(auto& c) {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
-  std::vector<NodeState> states{};  // The list is either empty or covers all nodes.
-  bool behind = false;              // Another master is in contact with more nodes than this one.
+  std::vector<NodeState> states{};  // `states` has one entry per node, or is empty.
+  bool behind = false;  // If true, another master can reach more nodes than this master can.
   void fields2(auto& c) { c.list(states, kNodesMax, 91)(behind); }
   void fields3(auto& c) {
     for (NodeState& state : states) c(state.load.spare_bytes);
@@ -121,27 +123,27 @@ struct Located {
   // This is a hash of the cluster's membership. Masters that agree on the membership send the same
   // value.
   uint64_t member_records = 0;
-  // Some nodes are down and missing from `nodes`, but may come back with their blocks. A client
-  // that removes blocks must ask the master to replay the removal to those nodes later (see Defer).
+  // If true, some nodes are down but may return with their blocks. A client that removes blocks
+  // must then also send a Defer request, so that those nodes remove them later.
   bool any_forgotten = false;
-  // If true, the master has loaded the cluster's membership from persistent storage, and all nodes
-  // speak wire version 4 or later.
+  // If true, the master has loaded its node list from persistent storage, and all nodes speak wire
+  // version 4 or later.
   bool durable = false;
-  // Nodes may still be joining this master, so the client must wait this long before it treats the
-  // node list as complete. This field and the next two are set only if the request had
-  // wants_membership.
+  // The next three fields are set only if the request had the wants_membership flag.
+  //
+  // `complete_in` is the time left for nodes to join this master. Until it is zero, the node list
+  // may be incomplete.
   Nanos complete_in = 0;
-  // These nodes, identified by their epochs, are down but may come back with blocks of this
-  // namespace. A client that removes blocks names them in a Defer request, so that they apply the
-  // removal later.
+  // This field lists the ids (epochs) of nodes that are down but may return with blocks of this
+  // namespace.
   std::vector<uint64_t> forgotten{};
-  // If true, a lookup cannot overlook a block: the blocks of all nodes are visible, and none is
-  // being copied between nodes.
+  // If true, a miss proves that the block is not stored: every node's blocks are visible, and no
+  // block is being copied between nodes.
   bool quiet = false;
-  // The next two fields answer a match across KV groups. They stay empty while the master's index
-  // is incomplete.
+  // The next two fields hold the result of a prefix match across KV groups. They are empty while
+  // the master's index is incomplete.
   std::vector<Writers> writers{};
-  std::vector<uint32_t> holders{};  // These nodes hold the blocks that the group match found.
+  std::vector<uint32_t> holders{};  // `holders` lists the nodes that hold the matched blocks.
   uint32_t hits = 0;                // The master counted this many hits for the request.
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
@@ -172,15 +174,16 @@ struct NodesAre {
   // These nodes are restarting with their DRAM pool preserved, and the master still expects them
   // back.
   std::vector<uint32_t> restarting{};
-  // This is the version of the node list. An even value means that the master has just started, so
-  // the list may be incomplete.
+  // `map_version` is the version of the node list. A master that has just started sends an even
+  // number, to signal that the list may be incomplete.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
     for (ClusterNode& node : nodes) node.fields3(c);
     c(map_version);
   }
-  // These nodes are down, and a client that removes blocks does not wait for them.
+  // This field lists the nodes that are marked as down. Requests to remove blocks do not wait for
+  // them.
   std::vector<uint32_t> absent{};
   void fields5(auto& c) { c.list(absent, kNodesMax); }
 };
@@ -211,15 +214,15 @@ struct Defer {
 struct Deferred {
   static constexpr Type kType = Type::kDeferred;
   std::string error;  // The error is empty if the master has persisted the deferred block removal.
-  // This is a hash of the cluster's membership, taken after the block removal was persisted. The
-  // client repeats the removal if the membership has changed.
+  // This is a hash of the cluster's current membership. If it changed while the client was removing
+  // blocks, the client retries, because it may have missed a node.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
 // A `Missed` entry tells a rejoining node which blocks were removed while it was down.
 struct Missed {
-  // Since wire version 5, `digest` may hold one of these words instead of a namespace id.
-  // kEverything makes the node drop all its blocks, and kDisks all its blocks on SSD.
+  // These are special values of `digest` (since wire version 5). kEverything tells the node to drop
+  // all its blocks. kDisks tells it to drop only the blocks on SSD.
   static constexpr const char *kEverything = "everything", *kDisks = "disks";
   uint64_t name = 0;
   std::string digest;  // The digest identifies the namespace.
@@ -244,8 +247,8 @@ struct Join {
   std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // The masters' persistent list of nodes has an id. A rejoining node sends the id of the list in
-  // which it was last recorded.
+  // `membership_id` identifies the persistent node list in which the masters last recorded this
+  // node.
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -254,8 +257,8 @@ struct Joined {
   static constexpr Type kType = Type::kJoined;
   uint32_t node = 0;
   void fields(auto& c) { c(node); }
-  // Clearing a namespace raises its version. The joining node uses these versions to drop cleared
-  // blocks before it reports what it holds.
+  // `namespaces` holds the current version of each namespace. The joining node drops blocks of
+  // older versions, because they have been invalidated.
   std::vector<NamespaceVersion> namespaces{};
   void fields3(auto& c) { c.list(namespaces, kNamespacesMax, 8); }
   std::vector<std::string> paths{};  // A master with several addresses lists them here.
@@ -265,20 +268,20 @@ struct Joined {
   void fields4(auto& c) {
     c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
   }
-  // The joining node's disks with these ids are outdated copies: a newer copy of each has already
-  // been used in the cluster. The join is refused if this field or `twin` is set.
+  // This field lists the joining node's disks that hold outdated data, such as an old snapshot. If
+  // it lists any, the master has refused the join.
   std::vector<uint64_t> outdated{};
-  // If a running node has a clone of one of the joining node's disks (the same disk id), this is
-  // the running node's address.
+  // If set, the master has refused the join because another node already uses the same disk id.
+  // `twin` is that node's address.
   std::string twin{};
   void fields5(auto& c) { c.list(outdated, kStorageIdsMax)(twin, kAddressBytesMax); }
 };
 
-// A node's block table is partitioned into stripes, and a StripeReport lists one stripe's changes
-// in order. To resync, the node instead sends the stripe's full contents in several reports, and
-// sets the `begins` flag on the first and the `ends` flag on the last.
+// A StripeReport lists, in order, the changes to one stripe (partition) of a node's block table.
 struct StripeReport {
   uint32_t stripe = 0;
+  // A full resync of the block list may take several reports. These two flags mark the first and
+  // the last report.
   bool begins = false;
   bool ends = false;
   StripeItems<BlockKey> keys;
@@ -293,17 +296,20 @@ struct Restart {
   // After a warm restart, this flag is set until the node has reported all the blocks that it took
   // over.
   bool restoring = false;
-  bool has_kept = false;  // The node has taken over blocks from the previous process.
+  bool has_kept = false;  // If true, the node has taken over blocks from its previous process.
   void fields(auto& c) { c(away_for)(restoring)(has_kept); }
 };
 struct Report {
   static constexpr Type kType = Type::kReport;
   uint32_t node = 0;
   NodeCounts counts;
-  bool leaves = false;  // The node is leaving, and sends no further report.
+  bool leaves = false;  // If true, the node is leaving the cluster, and this is its last report.
   std::vector<StripeReport> stripes;
-  std::vector<NamespaceVersion> namespaces;  // Only new and cleared namespaces are listed.
-  uint64_t updates_seen = 0;  // The node echoes this value from the master's last reply.
+  // `namespaces` lists the namespaces that are new or have a new version.
+  std::vector<NamespaceVersion> namespaces;
+  // The node echoes this counter from the master's last reply, so that the master sends only newer
+  // namespace updates.
+  uint64_t updates_seen = 0;
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
     c.list(namespaces, kNamespacesMax, 8)(updates_seen);
@@ -315,18 +321,17 @@ struct Report {
   void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
   // The node sends all its token revocations whenever any of them has changed.
   std::vector<Revocation> revocations{};
-  // Once the node enforces a master's list of revoked tokens, it acknowledges the list's version
-  // number here.
+  // This is the version of the token revocation list that the node has applied.
   uint64_t revocations_seen = 0;
   std::vector<MasterMatches> matches{};  // The node relays these hit statistics from other masters.
   Restart restart{};
   std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
-  // A node that follows the master's adaptive eviction policy reports its capacity and mean block
-  // size here. Other nodes send zeros.
+  // These fields are the node's capacity and mean block size. They are zero unless the node uses
+  // the adaptive eviction policy.
   uint64_t planned_bytes = 0, block_bytes = 0;
-  // Standby masters have served prefix matches for these prompts. The node relays them to the
-  // leading master, whose eviction policy needs to see all prompts.
+  // `prompts` lists prompts that clients looked up on standby masters. The node relays them to the
+  // leader, whose eviction policy needs to see all traffic.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
@@ -338,8 +343,7 @@ struct Report {
   // The node acknowledges deferred block removals by their ids (Missed::name), once it has applied
   // them durably.
   std::vector<uint64_t> applied{};
-  // The node echoes two values from its latest EvictionPlan: whether the plan is active, and its
-  // hit ratio gain over LRU.
+  // The next two fields are copied from the last EvictionPlan that the node received.
   bool follows_plan = false;
   int64_t gain_ppm = 0;
   void fields4(auto& c) {
@@ -348,12 +352,12 @@ struct Report {
     copies.fields4(c);
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
-  // A report carries only the latest entry of each disk's history.
+  // `disks` has a DiskHistory for each disk, shortened to its latest entry.
   std::vector<DiskHistory> disks{};
-  bool stops = false;  // The process has stopped serving, and this is its final report.
-  // If a node cannot write block removals to its SSD journal, a restart would bring the removed
-  // blocks back. The node then asks the master to persist this marker, so that it is told to empty
-  // its disks after a restart (node/stale_mark.h).
+  bool stops = false;  // If true, the node has stopped serving, and this is its last report.
+  // A nonzero value asks the master to mark this node's disks as stale, because the SSD journal is
+  // missing some block deletions. If the node restarts while marked, it empties its disks
+  // (node/stale_mark.h).
   uint64_t stale_mark = 0;
   uint32_t disks_full = 0;  // This many SSD folders are on a full file system.
   void fields5(auto& c) {
@@ -363,18 +367,17 @@ struct Report {
 };
 struct Reported {
   static constexpr Type kType = Type::kReported;
-  bool known = true;  // If the master does not know the node, the node must join again.
-  // These namespaces were cleared elsewhere, so the node must drop their older versions.
+  bool known = true;  // If false, the master does not know the node, which must then join again.
+  // These namespaces have a new version, so the node must drop their older blocks.
   std::vector<NamespaceVersion> namespaces;
   uint64_t updates_seen = 0;
   void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(updates_seen); }
   CopyInstructions copies{};
   uint64_t term = 0;  // This is the latest leadership term that the master knows.
-  bool leads = true;  // The master is the leader in `term`.
-  // If true, the master has the current version of every namespace, so it knows of all namespaces
-  // that were cleared.
+  bool leads = true;  // If true, this master is the leader in `term`.
+  // If true, the master knows the current version of every namespace.
   bool knows_versions = true;
-  bool has_quotas = false;  // The node asked for the quotas, and the master knows them.
+  bool has_quotas = false;  // If true, the `quotas` field is filled in.
   std::vector<Quota> quotas{};
   uint64_t capacity_bytes = 0;  // The capacity is the sum over all nodes.
   void fields2(auto& c) {
@@ -388,8 +391,8 @@ struct Reported {
   uint64_t revocations_seen = 0;
   MasterMatches matches{};  // The node relays these hit statistics to the other masters.
   EvictionPlan evictions{};
-  // A standby master lists the prompts that clients have looked up since its last reply. The node
-  // relays them to the leading master, which plans evictions.
+  // `prompts` lists the prompts that clients recently looked up on this standby master. The node
+  // relays them to the leader, which plans evictions.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen)(matches)(evictions);
@@ -398,8 +401,8 @@ struct Reported {
   }
   // This is a hash of the cluster's membership, as in the `Located` reply.
   uint64_t member_records = 0;
-  // If true, the master has persisted the node's membership, and has sent it all the block removals
-  // and namespace clears that it missed while down.
+  // If true, the node has fully joined: the master has persisted its membership, and has sent every
+  // deletion that the node missed while it was down.
   bool recorded = false;
   std::vector<Missed> missed{};
   void fields4(auto& c) {
@@ -408,8 +411,8 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
-  // This id identifies the masters' persistent list of nodes. It is zero until this node has been
-  // recorded in that list.
+  // `membership_id` identifies the masters' persistent node list. It is zero until this node has
+  // been added to the list.
   uint64_t membership_id = 0;
   // The master echoes Report::stale_mark to confirm that the value has been persisted.
   uint64_t stale_mark = 0;

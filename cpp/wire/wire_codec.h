@@ -41,7 +41,8 @@ class Writer {
   }
 
  private:
-  // Spare capacity avoids a second reallocation for the small fields after a long list of keys.
+  // The buffer grows by this many extra bytes, so that appending a few small fields does not
+  // reallocate it again.
   static constexpr size_t kSlack = 64;
   std::vector<uint8_t> out_;
   size_t used_ = 0;
@@ -128,9 +129,10 @@ class Coder {
     message.fields(*this);
     return *this;
   }
-  // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an element, which lets
-  // the decoder reject an impossible count before it allocates memory. If the elements are strings
-  // or lists, `item_max` limits their length.
+  // Encodes or decodes a list. `item_bytes` is the minimum encoded size of an element, so the
+  // decoder can reject an impossible count before allocating memory.
+  //
+  // In a list of strings or lists, `item_max` limits the length of each element.
   template <class Items, class... Max>
   Coder& list(Items& items, uint32_t items_max,
               size_t item_bytes = sizeof(typename Items::value_type), Max... item_max) {

@@ -45,7 +45,7 @@ struct NodeState {
   // These counters give the bytes copied to this node from other nodes since it started, one per
   // CopyReason.
   std::array<uint64_t, kCopyReasons> copied_bytes{};
-  uint64_t under_replicated_blocks = 0;  // The master fills in this count, not the node.
+  uint64_t under_replicated_blocks = 0;  // Only the master sets this count.
   uint64_t disk_capacity_bytes = 0;
   uint32_t disks_off = 0;
   void fields(auto& c) {
@@ -65,8 +65,8 @@ struct Offer {
   uint8_t replicas = 1;  // The block should have this many replicas.
   void fields(auto& c) { c(key)(bytes)(age)(replicas); }
 };
-// A UsedBlock tells the master that a client has put or read a block that should have several
-// replicas (since wire version 4).
+// A UsedBlock tells the master that a client has accessed a replicated block (since wire version
+// 4).
 struct UsedBlock {
   Offer block;
   uint16_t depth = 0;  // The depth is the block's position in its prompt.
@@ -83,8 +83,7 @@ struct HotBlock {
 struct OrderDone {
   uint64_t order = 0;
   uint32_t copied = 0;  // This many blocks were copied.
-  // If true, the node could not finish the copies that the master ordered, so a retry may copy more
-  // blocks.
+  // If true, the node could not copy all the requested blocks, and a retry may help.
   bool failed = false;
   void fields(auto& c) { c(order)(copied)(failed); }
   // If the copy failed partway, these blocks did arrive and need no retry (since wire version 4).
@@ -95,8 +94,7 @@ struct CopyDelta {
   // draining.
   uint32_t drain = 0;
   uint64_t hot_room_bytes = 0;
-  // The master numbers each scan for under-replicated blocks. This is the number of the scan that
-  // produced `offers`.
+  // `scan` is the id of the replica scan that found the blocks in `offers`.
   uint64_t scan = 0;
   std::vector<Offer> offers;
   bool scan_ends = false;
@@ -139,7 +137,8 @@ struct DrainProgress {
   DrainStage stage = DrainStage::kNone;
   uint64_t moved = 0;  // This many blocks have been copied to other nodes.
   uint64_t left = 0;   // This many blocks still have too few replicas on other nodes.
-  // When last counted, this many of the remaining blocks existed only on the draining node.
+  // `only_here` is the number of blocks whose only replica is on the draining node, as of the last
+  // count.
   uint64_t only_here = 0;
   void fields(auto& c) {
     c(stage, static_cast<uint8_t>(DrainStage::kFailed) + 1)(moved)(left)(only_here);
@@ -151,8 +150,8 @@ struct DryRun {
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // Of the blocks that exist only on this node, this many were used recently enough that another
-  // node would not evict them at once.
+  // `young` is the number of blocks that are worth moving: they have no other replica, and were
+  // used too recently for another node to evict them at once.
   uint64_t young = 0;
   // This many blocks have replicas on other nodes, but too few.
   uint64_t under_replicated_blocks = 0;
@@ -163,26 +162,26 @@ struct DryRun {
 struct CopyInstructions {
   // A new nonzero number tells the node to start scanning for blocks that may need another replica.
   uint64_t scan = 0;
-  // If true, the master will only count the blocks that the node lists, not copy them. The node may
-  // then ignore the usual limit on their total size per report.
+  // If true, this replica scan only counts blocks. Nothing will be copied, so the node may list
+  // blocks without the usual byte limit.
   bool counts = false;
   bool wants_offers = false;
   // If true, blocks are being copied somewhere in the cluster. Even an idle node then reports
   // often, because copy orders arrive only in the replies to its reports.
   bool busy = false;
   std::vector<Order> orders;
-  // This is the progress of the drain that the node named in its report (CopyDelta::drain).
+  // If the node is being drained, this field reports the progress.
   DrainProgress drain;
   void fields(auto& c) { c(scan)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain); }
-  // If true, the node must list all its blocks, because the master is counting them for a dry run
-  // of a drain.
+  // If true, the node must list all its blocks, so that the master can count how many would be lost
+  // without the node.
   bool scans_all = false;
-  // There is one entry for each block that a draining node listed in its report. The entry is 1 if
-  // other nodes now hold that block.
+  // Each entry is 1 if other nodes now hold that block. The entries follow the order of the blocks
+  // in the draining node's report.
   std::vector<uint8_t> elsewhere{};
   std::vector<UsedBlock> used{};  // Replicas of these blocks were accessed on other nodes.
-  // A node's eviction age is the idle time of the block that it would evict next. This is the
-  // minimum over all nodes that are full.
+  // This is the lowest eviction age among the nodes that are full. A node's eviction age is how
+  // long its next eviction victim has been idle.
   Nanos eviction_age_min = kNever;
   DryRun dry_run{};
   void fields4(auto& c) {
@@ -199,11 +198,10 @@ struct Pull {
   // The source node stops adding blocks to its reply once their total size reaches this limit.
   uint64_t bytes_max = 0;
   void fields(auto& c) { c.list(keys)(bytes_max); }
-  // If true, the destination node sends a Ping once it has committed the blocks, and the source
-  // node does not evict them until then. A block in transit is thus always visible on at least one
-  // of the two nodes.
+  // If true, the source node must keep the blocks until the destination confirms with a Ping that
+  // it has stored them. Otherwise a block in transit could briefly be on neither node.
   bool confirms = false;
-  bool by_rdma = false;  // The destination can read the source's slots directly by RDMA.
+  bool by_rdma = false;  // If true, the destination node can read the blocks by RDMA.
   void fields3(auto& c) { c(confirms)(by_rdma); }
 };
 // CopiedBlock holds the metadata that travels with a block to another node.
@@ -219,7 +217,7 @@ struct CopiedBlock {
   uint16_t depth = 0;  // This is the block's position in the prompt that last accessed it.
   uint8_t replicas = 1;
   bool kept = false;
-  // If the block was removed and then stored again, this is the time since it was stored again.
+  // If the block was stored again after being removed, `put_again` is the time since that put.
   // Otherwise it is zero.
   Nanos put_again = 0;
   Label label{};
@@ -273,7 +271,7 @@ struct Replicate {
 struct Replicating {
   static constexpr Type kType = Type::kReplicating;
   uint32_t ordered = 0;  // The master has ordered this many copies.
-  std::string refusal;   // The reason for a refusal is empty if the request was accepted.
+  std::string refusal;   // `refusal` is the error message, or empty if the request was accepted.
   void fields(auto& c) { c(ordered)(refusal); }
 };
 

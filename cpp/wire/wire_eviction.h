@@ -1,6 +1,5 @@
-// These structs carry the adaptive eviction policy across a cluster (docs/wire.md, versions 3 and
-// 4). The leading master sees whole prompts in prefix matches, and sends eviction hints to each
-// node.
+// These structs support the adaptive eviction policy in a cluster (docs/wire.md). The leader among
+// the masters observes which prompts are looked up, and tells each node which blocks to keep.
 #pragma once
 
 #include <cstdint>
@@ -20,13 +19,14 @@ inline constexpr uint32_t kPromptTenantBytesMax = 256;
 // A Prompt holds the keys of one prefix match, starting at the prompt's first block.
 struct Prompt {
   std::vector<BlockKey> keys;
-  bool whole = false;  // The prompt's last block was already cached when it was matched.
+  // If true, the prompt's last block was already cached at the time of the lookup.
+  bool whole = false;
   void fields(auto& c) { c.list(keys)(whole); }
-  uint32_t skip = 0;  // The caller already has this many leading blocks, and asks for the rest.
-  // If true, the keys come from a put that appends blocks to an earlier prompt. The first key is
-  // that of the block just before the new ones.
+  uint32_t skip = 0;  // `skip` is the number of leading blocks that the client already has.
+  // If true, these blocks continue a prompt that was reported earlier. keys[0] is then the parent
+  // of the first new block.
   bool extends = false;
-  // The model has sliding windows or recurrent states, so a hit needs the prompt's last blocks.
+  // If true, a cache hit needs the prompt's last blocks, as with sliding-window attention or Mamba.
   bool needs_tail = false;
   std::string tenant{};
   void fields4(auto& c) { c(skip)(extends)(needs_tail)(tenant, kPromptTenantBytesMax); }

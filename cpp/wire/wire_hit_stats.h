@@ -15,20 +15,20 @@ inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
 inline constexpr const char* kEndedSpaces = "ended";
 // A master buffers at most this many sampled keys or matches.
 inline constexpr uint32_t kSamplesMax = 1 << 17;
-// While a tool records prefix matches, the server buffers at most this many block ids until the
-// tool fetches them.
+// When recording a trace of lookups, the server buffers at most this many block ids.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
 inline constexpr uint32_t kCountedKeysMax = 2 * kBatchBlocksMax;
 // A list in Complaints names at most this many nodes.
 inline constexpr uint32_t kComplaintsMax = 4096;
 
-// An `Explain` request asks why a prompt's first missing block is not cached. When the request goes
-// to a master, `keys` starts at that missing block.
+// An `Explain` request asks why a prompt's first missing block is not cached.
 struct Explain {
   static constexpr Type kType = Type::kExplain;
+  // In a request to a master, `keys` must start at the first missing block.
   std::vector<BlockKey> keys;
   uint16_t ranks = 1;
-  // The master's index lists a node for the first key, but that node does not have the block.
+  // If true, the master's index is stale: the node that it lists for keys[0] does not have the
+  // block.
   bool denied = false;
   void fields(auto& c) { c.list(keys)(ranks)(denied); }
 };
@@ -37,15 +37,15 @@ struct Explained {
   // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
   uint32_t blocks = 0, on_disk = 0;
   Cause cause = Cause::kNotStored;  // The cause explains the first missing block.
-  // About this many of the missing blocks are known to the store from earlier, for example because
-  // it evicted them.
+  // This field estimates how many of the missing blocks the store has seen before, such as blocks
+  // that it evicted.
   uint32_t departed = 0;
   // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
   // value is -1 if the time is unknown.
   int64_t ago = -1;
   int64_t remembers = 0;  // The store's eviction records reach back this many nanoseconds.
-  // If true, some node is down or was lost recently. A client with a tenant token gets only this
-  // general flag, and is not told whether that node held its block (Cause::kNodeAway).
+  // If true, some node is down or was lost recently, which may explain the miss. Tenants are not
+  // told whether that node held the block.
   bool node_away = false;
   void fields(auto& c) {
     c(blocks)(on_disk)(cause, kNumCauses)(departed)(ago)(remembers)(node_away);
@@ -55,14 +55,14 @@ struct Explained {
 // UnreadBlocks counts, by cause, the blocks that a match found but the client could not read.
 using UnreadBlocks = std::array<uint64_t, kNumUnread>;
 
-// This struct describes a lookup that the client wants added to the hit statistics. If `chain` is
-// true, the keys are a prompt's consecutive blocks and count as one prefix match. Otherwise each
-// key counts separately.
+// This struct reports one client lookup for the hit statistics.
 struct Looked {
   std::vector<BlockKey> keys;
   uint32_t hits = 0;  // The first `hits` keys were found.
+  // If true, the keys are a prompt's consecutive blocks, and count as one prefix match. If false,
+  // each key counts separately.
   bool chain = true;
-  // The client could not reach some nodes, and treated their blocks as missing.
+  // If true, the client could not reach some nodes, and treated their blocks as missing.
   bool cut_off = false;
   void fields(auto& c) { c.list(keys)(hits)(chain)(cut_off); }
 };
@@ -103,12 +103,11 @@ struct Complaints {
 struct ClientCounters {
   static constexpr Type kType = Type::kClientCounters;
   std::vector<Looked> lookups;
-  // These blocks were found but could not be read. The lookup that found them may have been counted
-  // before this message.
+  // `unread` counts the blocks that a lookup found but that the client then failed to read.
   UnreadBlocks unread{};
   uint32_t block_tokens = 0;
-  // The adaptive eviction policy normally learns about prompts from prefix matches. A client that
-  // makes none reports its prompts here instead.
+  // A client that never calls prefix match reports its prompts here, so that the adaptive eviction
+  // policy still sees them.
   std::vector<Prompt> prompts{};
   void fields(auto& c) {
     c.list(lookups, kCountedKeysMax, 10);
@@ -166,16 +165,16 @@ struct SpaceHitStats {
 struct CurvePoint {
   uint64_t bytes = 0;
   uint32_t hits_ppm = 0;
-  bool filled = false;  // Until the simulated cache has filled up, its hit ratio may still rise.
+  // If false, the simulated cache is still warming up, so its hit ratio may rise.
+  bool filled = false;
   void fields(auto& c) { c(bytes)(hits_ppm)(filled); }
 };
 struct LiveCurve {
   uint64_t dram_bytes = 0, ssd_bytes = 0;  // These are the store's current capacities.
   std::string policy;
-  // The curve is empty until some of the blocks that clients looked up have been stored.
+  // `points` is empty until the store holds some of the blocks that clients look up.
   std::vector<CurvePoint> points;
-  // At its current capacity, the store has room for this many blocks of the size that clients look
-  // up.
+  // `held_blocks` is the store's current capacity, measured in blocks.
   uint64_t held_blocks = 0;
   uint64_t blocks = 0;  // This many blocks were requested during `window`.
   int64_t window = 0;
@@ -185,8 +184,8 @@ struct LiveCurve {
     c(dram_bytes)(ssd_bytes)(policy, 64).list(points, 64, 13)(held_blocks)(blocks)(window)(shift);
     c(real_hits_ppm);
   }
-  // This is the eviction policy in use right now. It differs from `policy` when the adaptive policy
-  // has fallen back to "lru" because it brings no gain.
+  // `active_policy` is the eviction policy now in use. The adaptive policy falls back to "lru"
+  // whenever it does no better than LRU.
   std::string active_policy{};
   int64_t gain_ppm = 0;  // The gain is the adaptive policy's hit ratio minus LRU's.
   void fields4(auto& c) { c(active_policy, 64)(gain_ppm); }
@@ -213,14 +212,15 @@ struct HitStatsReply {
 // SampledMatch holds the sampled keys of one prefix match. Masters exchange these to estimate the
 // hit ratio at other capacities.
 struct SampledMatch {
-  int64_t time = 0;  // The time is relative to when the message is sent, so it is never positive.
+  // `time` is when the lookup happened, as a negative offset from the time of sending.
+  int64_t time = 0;
   uint64_t seed = 0;
   uint64_t blocks = 0, missed = 0;  // These counts cover all matches since the previous sample.
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
-  uint8_t shift = 0;  // The sender wants to sample at most one in 2^shift keys.
+  uint8_t shift = 0;  // The sending master proposes a sampling rate of one in 2^shift keys.
   std::vector<SampledMatch> matches;
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };
@@ -229,7 +229,8 @@ struct Samples {
 // matches since the previous request.
 using Record = Bare<Type::kRecord>;
 struct RecordedMatch {
-  int64_t time = 0;  // The time is relative to when the message is sent, so it is never positive.
+  // `time` is when the lookup happened, as a negative offset from the time of sending.
+  int64_t time = 0;
   std::string digest;
   std::vector<uint64_t> names;
   void fields(auto& c) { c(time)(digest, 32).list(names, kBatchBlocksMax); }

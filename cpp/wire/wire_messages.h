@@ -80,9 +80,8 @@ struct Held {
   void fields(auto& c) { c.list(held, kBatchBlocksMax); }
 };
 
-// A `Watch` request asks which tier holds each of `keys`, and which blocks of the namespace have
-// changed tier since the previous request (wire version 3). Only a node on the client's own host
-// reports any blocks.
+// A `Watch` request asks which tier holds each key, and which blocks have changed tier since the
+// previous request. It covers only blocks on the client's own host (since wire version 3).
 struct Watch {
   static constexpr Type kType = Type::kWatch;
   std::vector<BlockKey> keys;
@@ -94,7 +93,8 @@ struct Watched {
   static constexpr Type kType = Type::kWatched;
   std::vector<uint8_t> tiers;  // Each entry is the TierKind of one requested key.
   std::vector<BlockKey> changed;
-  bool resync = false;  // Some changes were lost, so any key may have changed.
+  // If true, the list of changes is incomplete, so the client must recheck all its keys.
+  bool resync = false;
   uint64_t number = 0;
   void fields(auto& c) { c.list(tiers, kBatchBlocksMax).list(changed)(resync)(number); }
 };
@@ -121,15 +121,15 @@ struct Reserve {
   }
   uint8_t replicas = 1;  // The cluster should keep this many replicas of each block.
   void fields2(auto& c) { c(replicas); }
-  // The session belongs to a prefill engine, whose blocks a decode engine is about to read.
+  // If true, the client is a prefill engine, and its blocks should be kept until a decode engine
+  // reads them.
   bool hands_over = false;
-  // If true, this session's blocks are evicted by plain LRU. A client asks for that when a hit
-  // needs several sequences of blocks, such as one per KV group, which the adaptive policy would
-  // evict independently.
+  // If true, this session's blocks are evicted by plain LRU. This suits models with several KV
+  // groups, where the adaptive policy could evict one group's blocks and leave the rest useless.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // If the client has registered the prompt's prefix with a `Chain` request, it does not resend
-  // those keys. The next two fields give the number of omitted keys and the id of the prefix.
+  // A put may omit the keys of a prefix that the client has registered with the node. This field is
+  // the number of omitted keys, and the next field is the prefix's id.
   uint32_t omitted = 0;
   uint64_t after = 0;
   void fields4(auto& c) { c(omitted)(after); }
@@ -142,8 +142,7 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // If true and the SSD cannot keep up, the node may make room by evicting blocks from DRAM without
-  // writing them to the SSD.
+  // If true, the node may evict blocks without writing them to the SSD when the SSD is too slow.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -181,8 +180,8 @@ struct Write {
   uint64_t first = 0;
   uint64_t bytes = 0;  // The range is clipped to the end of each block.
   void fields(auto& c) { c(attempt).list(items, kBatchBlocksMax)(first)(bytes); }
-  // The client sent this Write before it got the reply to its Reserve. The node discards the bytes
-  // of any block for which it reserved no space.
+  // If true, the client sent the data without waiting for the reply to its Reserve. The node
+  // discards any block for which it reserved no space.
   bool unasked = false;
   void fields3(auto& c) { c(unasked); }
 };
@@ -200,7 +199,8 @@ struct Reach {
   std::string address;
   std::string settings;
   void fields(auto& c) { c(address)(settings); }
-  bool by_nic = false;  // The client has one UCX worker per NIC, and asks for the node's NICs.
+  // If true, the client asks for a separate UCX address for each of the node's NICs.
+  bool by_nic = false;
   void fields3(auto& c) { c(by_nic); }
 };
 struct Nic {
@@ -221,21 +221,20 @@ struct Reached {
   std::string key;
   std::string why;
   void fields(auto& c) { c(address)(blocks)(key)(why); }
-  // If this list is not empty, the client uses each NIC's own address and remote key, and ignores
-  // the `address` and `key` fields above.
+  // `nics` holds the UCX address and remote key of each NIC. If it is not empty, it overrides the
+  // `address` and `key` fields.
   std::vector<Nic> nics{};
   void fields3(auto& c) { c.list(nics, kNicsMax, 12); }
-  // Since wire version 4, the pool is registered for RDMA in regions of `piece_bytes`, each with
-  // its own remote key. `pieces` replaces the `key` fields above, and has one list of keys per NIC
-  // (a single list if `nics` is empty). While the node is still registering memory, `pieces` is
-  // empty and the client retries.
+  // Since wire version 4, the pool is registered for RDMA as several memory regions of
+  // `piece_bytes` each.
   uint64_t piece_bytes = 0;
+  // `pieces` holds each NIC's remote keys, one per memory region, and overrides the `key` fields.
+  // It is empty while the node is still registering memory, and the client then retries.
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
-// A `Fetch` request is like a Write, but has no payload: the node reads the data over UCX from the
-// client's memory at `source`. Since wire version 3, a Fetch that lists no blocks just tests the
-// network path, by making the node read a few bytes.
+// A `Fetch` request asks the node to read a put's data from the client's memory over UCX. A request
+// with no blocks only tests the connection (since wire version 3).
 struct Fetch : Write {
   static constexpr Type kType = Type::kFetch;
   uint64_t source = 0;
@@ -249,8 +248,8 @@ struct Fetch : Write {
   std::string address{};  // The node reads from the client's UCX worker at this address.
   void fields3(auto& c) { c(nic)(address); }
 };
-// The `Fetched` reply carries the checksums of the data that the node read. The client needs them
-// for its commit, because it cannot checksum blocks that the NIC read directly from GPU memory.
+// The `Fetched` reply carries the checksums of the data that the node read. The node computes them
+// because the client cannot checksum data in GPU memory.
 struct Fetched {
   static constexpr Type kType = Type::kFetched;
   Status status = Status::kOk;
@@ -258,14 +257,16 @@ struct Fetched {
   void fields(auto& c) { c(status).list(checksums, kBodyBytesMax / sizeof(uint32_t)); }
 };
 
-// A `Commit` request ends a put. Reserved blocks with an index below `end` become readable. The
-// rest are aborted, and get the status in the `otherwise` field. `parts` has a list of checksums
-// per block, which is empty if the block was not reserved.
+// A `Commit` request ends a put. Blocks with an index below `end` become readable, and the rest are
+// aborted.
 struct Commit {
   static constexpr Type kType = Type::kCommit;
   Id attempt;
   uint32_t end = 0;
+  // This is the status to report for the aborted blocks.
   Status otherwise = Status::kCancelled;
+  // `parts` holds each block's checksums. An entry is empty if no space was reserved for that
+  // block.
   std::vector<Checksums> parts;
   void fields(auto& c) { c(attempt)(end)(otherwise).list(parts, kBatchBlocksMax, 4, kPartsMax); }
 };
@@ -275,7 +276,7 @@ struct PutDone {
   std::vector<Status> statuses;
   bool parent_held = false;
   bool stale = false;
-  bool visible = true;  // A prefix match from any client now finds the stored blocks.
+  bool visible = true;  // If true, the stored blocks are now visible to all clients.
   uint32_t namespace_version = 0;
   std::string message;
   void fields(auto& c) {
@@ -299,11 +300,11 @@ struct Lookup {
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
   uint64_t reader = 0;  // A cluster client sends its host_id(), so the node can detect hot blocks.
   void fields2(auto& c) { c(reader); }
-  bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
+  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // If the requested blocks on SSD total more than this size, the node does not load them into DRAM
-  // yet, and the client must ask for them again. Zero means no limit. Prefix lookups ignore this
-  // field.
+  // This field limits how many bytes the node loads from SSD for this request. If the limit is
+  // exceeded, the client must retry in smaller batches. There is no limit for prefix lookups, or if
+  // the value is zero.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -349,9 +350,9 @@ struct Get {
   void fields(auto& c) { c.list(keys).list(room, kBatchBlocksMax)(wait_ns); }
   uint64_t reader = 0;  // A cluster client sends its host_id(), as in Lookup.
   void fields2(auto& c) { c(reader); }
-  bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
-  // If true, the client will acknowledge the payload with a Ping. That lets the node send straight
-  // from its pool without a copy, because it knows when the memory may be reused.
+  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
+  // If true, the client will acknowledge the data with a Ping. This allows a zero-copy send,
+  // because the Ping tells the node when it may reuse the memory.
   bool confirms = false;
   void fields3(auto& c) { c(hands_over)(confirms); }
   // This field limits how many bytes the node loads from SSD for this request (see
@@ -367,7 +368,7 @@ struct Read {
   uint64_t first = 0;
   uint64_t bytes = 0;
   void fields(auto& c) { c(lease)(first_item).list(room, kBatchBlocksMax)(first)(bytes); }
-  bool confirms = false;  // The client will acknowledge the payload with a Ping, as in Get.
+  bool confirms = false;  // If true, the client will acknowledge the data with a Ping, as in Get.
   void fields3(auto& c) { c(confirms); }
 };
 struct SentBlock {
@@ -382,12 +383,13 @@ struct SentBlock {
     c(parts, kPartsMax);
   }
 };
-// `Blocks` is the reply to Get and Read. Its payload concatenates the data of all blocks whose
-// status is kOk. If a block does not fit the client's buffer, no payload is sent, and
-// blocks[too_small] gives the length needed.
+// `Blocks` is the reply to Get and Read. Its payload is the concatenated data of all blocks whose
+// status is kOk.
 struct Blocks {
   static constexpr Type kType = Type::kBlocks;
   std::vector<SentBlock> blocks;
+  // If true, one of the client's buffers is too small, and no data is sent. `too_small` is that
+  // buffer's index.
   bool any_too_small = false;
   uint32_t too_small = 0;
   void fields(auto& c) { c.list(blocks, kBatchBlocksMax, 1)(any_too_small)(too_small); }
@@ -401,7 +403,7 @@ struct Release {
 };
 struct Released {
   static constexpr Type kType = Type::kReleased;
-  bool held = true;  // The lease was still valid when it was released.
+  bool held = true;  // If true, the lease was still valid when it was released.
   void fields(auto& c) { c(held); }
 };
 struct ViewMade {
@@ -443,14 +445,13 @@ struct Apply {
   uint8_t operation = 0;  // The value is a KeyOperation.
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // A touch operation, which marks blocks as recently used, also raises their replication factor to
-  // this value.
+  // A touch operation raises the blocks' replication factor to at least this value.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
-  bool hands_over = false;  // The session belongs to a prefill engine (see Reserve).
+  bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // A pin or prefetch may wait this long for blocks to load from SSD. Smaller values are raised to
-  // timing.server.ssd_promote.
+  // `wait_ns` is how long a pin or prefetch may wait for blocks to load from SSD. The node always
+  // allows at least timing.server.ssd_promote.
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   Nanos ttl_ns = 0;  // `ttl_ns` and `soft` describe a pin with a time limit (node/timed_pins.h).
@@ -467,24 +468,25 @@ struct Applied {
   // operation.
   bool lasts = true;
   void fields(auto& c) { c(count)(lasts); }
-  // `results` has one byte of these flags per key. kDone means that the operation took effect, and
-  // kWasKept that the block had a persistent pin. The node fills it for remove and unpin
-  // operations, and since wire version 5 for non-persistent pins.
+  // These are the bit flags in `results`. kDone means that the operation took effect, and kWasKept
+  // means that the block had a persistent pin.
   static constexpr uint8_t kDone = 1, kWasKept = 2;
+  // `results` has one entry per key for remove and unpin operations. Since wire version 5, it is
+  // also filled for non-persistent pins.
   std::vector<uint8_t> results{};
   // This is the latest hash of the cluster's membership that the node has received from its master.
   uint64_t member_records = 0;
   void fields4(auto& c) { c.list(results, kBatchBlocksMax)(member_records); }
 };
-// A `Clear` request drops a namespace's blocks by raising the namespace's version. The `to` field
-// is the new version, or zero for the next one. A node ignores a version that is not newer than its
-// own, and a master may choose a higher one.
+// A `Clear` request invalidates all blocks of a namespace by raising the namespace's version.
 struct Clear {
   static constexpr Type kType = Type::kClear;
+  // This is the lowest version that the namespace must have afterwards. Zero means the current
+  // version plus one.
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // If true, the request raises not the namespace's version but the counter by which a node detects
-  // that it has missed upserts (values/upsert_counter.h).
+  // If true, the request only raises the namespace's upsert counter. Nodes use that counter to
+  // detect overwrites that they have missed (values/upsert_counter.h).
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };

@@ -61,7 +61,8 @@ struct ListedSession {
   std::string peer;
   std::string token_tenant;  // The tenant is empty if the session uses the cluster token.
   Label label;
-  bool of_tool = false;  // A tool or another node opened the session, without a namespace.
+  // If true, the session belongs to an admin tool or another node, and has no namespace.
+  bool of_tool = false;
   bool maps_memory = false;
   uint32_t pid = 0;  // The pid is known only if the client maps the pool.
   uint32_t connections = 0;

@@ -7,30 +7,30 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-// Network path numbers from this value up refer to RDMA NICs: kFirstNic + i is the node's NIC i, as
-// listed in the `Reached` reply.
+// The network path through a node's RDMA NIC i has the number kFirstNic + i. Lower numbers are TCP
+// paths.
 inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
 inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx" : "ucx:" + nic; }
 
 // A Ping tests a network path. It needs no reply, because the TCP acknowledgement shows that the
-// path works. `path` is an index into Welcome::paths, and normally names this connection's path.
-// With the `failed` flag, it reports a broken path instead.
+// path works.
 struct Ping {
   static constexpr Type kType = Type::kPing;
+  // `path` is an index into Welcome::paths. It names this connection's path, or a broken path if
+  // the `failed` flag is set.
   uint8_t path = kNoPath;
   bool failed = false;
   // The client acknowledges all replies on this connection up to this request number.
   uint64_t heard = 0;
-  // The client reports its traffic on an RDMA NIC since the last Ping, because the node's CPU
-  // cannot see one-sided reads.
+  // These fields count the client's RDMA traffic since the last Ping. The node cannot count it,
+  // because one-sided reads bypass its CPU.
   uint64_t sent_bytes = 0, received_bytes = 0;
   void fields(auto& c) { c(path)(failed)(heard)(sent_bytes)(received_bytes); }
 };
 
-// A probe is larger than two jumbo frames and is echoed, so it exposes a wrong MTU in either
-// direction.
+// A probe is larger than two jumbo frames, so that it fails on a path with a wrong MTU.
 inline constexpr uint32_t kProbeBytes = 20 << 10;
 struct Probe {
   static constexpr Type kType = Type::kProbe;
@@ -51,8 +51,7 @@ struct Probed {
 struct Sever {
   static constexpr Type kType = Type::kSever;
   uint64_t connection = 0;
-  // This is the number of the last request whose reply the client received on the connection being
-  // closed.
+  // On the connection being closed, the client has received all replies up to this request number.
   uint64_t heard = 0;
   void fields(auto& c) { c(connection)(heard); }
 };
@@ -60,11 +59,11 @@ struct Sever {
 // request.
 struct Severed {
   static constexpr Type kType = Type::kSevered;
-  // This is the number of the last request that the node fully received on the closed connection,
-  // or UINT64_MAX if unknown.
+  // On the closed connection, the node received all requests up to this number. UINT64_MAX means
+  // unknown.
   uint64_t served = UINT64_MAX;
-  // If the closed connection's last request was answered and is unsafe to retry, the node repeats
-  // its reply here. Otherwise reply_type is zero.
+  // These fields repeat the last reply sent on the closed connection, in case it was lost. Only
+  // replies to non-idempotent requests are repeated; otherwise reply_type is zero.
   uint16_t reply_type = 0;
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }

@@ -42,8 +42,8 @@ std::string tenant_token(const std::string& cluster_token, const std::string& te
                          uint32_t generation) {
   static constexpr char kHex[] = "0123456789abcdef";
   std::string token = std::string(kTokenPrefix) + tenant + ":";
-  // The signed text ends in a colon for generation 0, and in a digit for later generations. A
-  // crafted tenant name therefore cannot produce another tenant's signed text.
+  // A crafted tenant name cannot make these two forms collide, because the first always ends in a
+  // colon and the second in a digit.
   const std::string text = generation == 0 ? token : token + "\n" + std::to_string(generation);
   for (const uint8_t byte : hmac_sha256(cluster_token, text))
     token += {kHex[byte >> 4], kHex[byte & 15]};

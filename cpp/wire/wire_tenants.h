@@ -11,8 +11,7 @@ namespace kvstore::wire {
 
 inline constexpr uint32_t kTenantsMax = 1 << 16;  // At most this many tenants can have a quota.
 inline constexpr uint64_t kNoQuota = UINT64_MAX;
-// Admin tools access no blocks, so in the handshake they send this placeholder instead of a
-// namespace description.
+// Admin tools have no namespace, so they send this placeholder in the handshake.
 inline constexpr std::string_view kRecordOfTools = "look";
 
 // Derives a tenant's token from the cluster token. `generation` counts the tenant's revocations.
@@ -29,14 +28,12 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// An engine connector publishes hashes of its settings in a special namespace record (see
-// facts_spec in kvstore/demand.py). Given such a record, returns the id of the namespace that the
-// engine stores its blocks in. Returns "" for any other record.
+// If `record` describes an engine's settings, returns the id of that engine's namespace. Otherwise
+// returns "". Such records come from facts_spec() in kvstore/demand.py.
 std::string described_in(std::string_view record);
 
-// Returns the id of the namespace that a Hello opens. A client with a secret salt supplies the id
-// itself, and the server cannot verify it. To keep a tenant from opening another tenant's namespace
-// that way, the supplied id is hashed together with the tenant's name.
+// Returns the id of the namespace that a client opens. An id supplied by a tenant is hashed with
+// the tenant's name, so that it cannot refer to another tenant's namespace.
 std::string digest_of(const Hello& hello);
 
 // This struct counts payload bytes, summed over all replicas.
