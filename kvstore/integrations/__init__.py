@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
-# These modules moved into packages after release 0.3.0, as `vllm_keys` did to `vllm.keys`.
+# These modules were renamed after release 0.3.0. For example, `vllm_keys` is now `vllm.keys`.
 _MOVED: Final = {
     "mooncake": "buffers nodes objects pins ranges tensors upserts values",
     "sglang": "pages weights",

@@ -20,7 +20,7 @@ _GIB: Final = 1 << 30
 _TIMES_OWN_CACHE: Final = 2
 _NOT_KNOWN: Final = 2**64 - 1
 _USUAL_GPUS: Final = 8  # A host with no visible GPU is assumed to have this many GPUs.
-# Each of these files indicates a container (on a bare host, the root cgroup has no memory.max).
+# These files exist only inside a container.
 _CONTAINER_FILES: Final = (".dockerenv", "run/.containerenv", "sys/fs/cgroup/memory.max")
 _CONTAINER_VARIABLES: Final = ("KUBERNETES_SERVICE_HOST", "container")
 
@@ -34,10 +34,9 @@ class Room:
 
 
 def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
-    """Returns the host and cgroup memory limits that a private node's pool must stay within.
+    """Returns how much memory the host and the cgroup have available for a private node.
 
-    With `huge_pages`, the only limit is the reserved huge pages. Tests pass a fake file system as
-    `root`.
+    With `huge_pages`, only the reserved huge pages count. Tests pass a fake file system as `root`.
     """
     top, memory = Path(root or "/"), _core.host_memory(root)
     of_pod = len(list(top.glob("dev/nvidia[0-9]*")))
@@ -50,16 +49,16 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
     # A container with no visible memory limit may still have one, so assume no memory is free.
-    # If the node exceeded the pod's memory limit, the kernel would kill the engine too.
+    # An oversized node would exceed the pod's memory limit and get the engine OOM-killed.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
-    """Returns the default DRAM size of a private node, a store process that serves one engine.
+    """Returns the default DRAM size of the engine's private node.
 
-    The target is twice `cache_bytes`. The upper limit is half of the available memory, divided
-    among the engines by their number of GPUs. A low GPU memory `utilization` lowers the limit,
-    since it suggests that several engines share each GPU.
+    The size is twice the engine's own cache, if memory allows. All private nodes together may take
+    half of the available memory, and each engine's share is proportional to its GPU count. A GPU
+    memory `utilization` of 1/n is taken to mean that n engines share each GPU.
     """
     engines = max(1, int(1 / utilization))
     shares = [

@@ -24,7 +24,7 @@ from kvstore.integrations.capacity import Capacities
 from kvstore.spec import CHECK_MODEL
 from kvstore.types import Status, Statuses
 
-TIMEOUT_S: Final = 5.0  # The timeout allows for a batch of hundreds of MiB.
+TIMEOUT_S: Final = 5.0  # The timeout is long enough to transfer hundreds of MiB.
 # Lookups can afford a long timeout, because they do not block the engine's scheduler thread.
 MATCH_TIMEOUT_S: Final = 1.0
 REPEAT_S: Final = 60.0  # Two warnings of the same kind are at least this far apart.
@@ -73,18 +73,18 @@ class Connection:
         return usage.pool_bytes + usage.ssd_capacity_bytes
 
     def describe(self, spec: kvstore.BlockSpec, facts: Mapping[str, str]) -> kvstore.Store:
-        """Sends the store the settings that were hashed into a namespace, for `kvstore explain`.
+        """Uploads the engine's settings, so that `kvstore explain` can show them.
 
-        Keep the returned client open, so that it can still send the settings if the server starts
-        later. Raises the same errors as `connect`.
+        Keep the returned client open, because it retries the upload if the server starts later.
+        Raises the same errors as `connect`.
         """
         return self.connect(facts_spec(spec, facts), connections=1)
 
 
 def _with_advice(message: str) -> str:
-    """Mentions KVSTORE_TOKEN_FILE in an error message that suggests the `token=` argument.
+    """Adds a hint about KVSTORE_TOKEN_FILE to an authentication error.
 
-    The user of an engine adapter has no way to pass that argument.
+    The original message suggests the `token=` argument, which an adapter's user cannot pass.
     """
     return (
         f"{message} (an adapter reads KVSTORE_TOKEN_FILE)" if _OF_TOKEN.search(message) else message

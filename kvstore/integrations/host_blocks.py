@@ -24,7 +24,7 @@ from kvstore.types import KEY_BYTES
 ABSENT, DRAM, SSD = 0, 1, 2  # `Store.watch` returns these tier numbers.
 BLOCKS_MAX: Final = 1 << 18
 # Blocks that are missing from this host stay tracked, because a replica may still arrive.
-# The number of tracked blocks that are missing is limited to `blocks_max // ABSENT_SHARE`.
+# Missing blocks may fill at most 1/ABSENT_SHARE of the table of tracked blocks.
 ABSENT_SHARE: Final = 8
 
 
@@ -56,15 +56,16 @@ class HostBlocks:
 
     def __init__(self, store: kvstore.Store, blocks_max: int = BLOCKS_MAX) -> None:
         self._store, self._blocks_max = store, blocks_max
-        self._blocks: dict[Hashable, Block] = {}  # The oldest block comes first.
+        self._blocks: dict[Hashable, Block] = {}  # The blocks are ordered from oldest to newest.
         self._by_chain: dict[bytes, tuple[Block, ...]] = {}
         # `_absent` and `_unsure` are dicts that serve as ordered sets.
         self._absent: dict[Block, None] = {}
         self._unsure: dict[Block, None] = {}
-        # These blocks have an unreported tier change, and some may no longer be in `_blocks`.
+        # `_unreported` holds the blocks whose tier change has not been reported yet.
         self._unreported: dict[Hashable, Block] = {}
         self._answers = True
-        # After a node joins or leaves, missing blocks stay tracked because they may reappear.
+        # `_resyncing` is true while all blocks are rechecked after a node has joined or left.
+        # Blocks that a resync finds missing stay tracked, because their node may come back.
         self._resyncing = False
 
     def __len__(self) -> int:
@@ -128,9 +129,10 @@ class HostBlocks:
             self._unreported[block.name] = block
 
     def poll(self) -> None:
-        """Refreshes the blocks' tiers. While the node is unreachable, all blocks count as absent.
+        """Asks the node for the blocks' current tiers.
 
-        Raises InvalidArgument if the node's release is too old, and NodeRefused.
+        While the node is unreachable, all blocks count as not stored. Raises NodeRefused, or
+        InvalidArgument if the node's release is too old.
         """
         try:
             # The first query lists the changed keys, and the second fetches their tiers.
@@ -155,7 +157,7 @@ class HostBlocks:
                     self._forget(block)
 
     def _ask(self) -> None:
-        # After an outage, an empty query tests the connection before the full query is built.
+        # After an outage, test the connection first, because the full query is costly to build.
         if not self._answers:
             self._note(self._store.watch([]).changed)
         blocks = list(self._unsure)

@@ -30,7 +30,7 @@ from kvstore.integrations.options import AdapterOptions
 Completion: TypeAlias = tuple[int, bool, str, list[bool]]
 
 _log = logging.getLogger("kvstore.lmcache")
-# A queued task expires after this long, well before LMCache reuses its buffers (300 s by default).
+# Queued tasks must expire before LMCache reuses their buffers (after 300 s by default).
 QUEUED_S_MAX: Final = 60.0
 OWN_OPTIONS: Final = ("weights", "require_salt")
 _NOT_IN_KEYS: Final = (
@@ -55,7 +55,7 @@ class KvstoreL2Connector:
         )
         self._require_salt = options.flag("require_salt")
         self._store = connection.connect(spec)
-        # LRU is used, since adaptive eviction needs a chunk's prefix and LMCache does not pass it.
+        # Use LRU, because adaptive eviction needs prompt prefixes, which LMCache does not provide.
         self._store._native.evict_by_lru()
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, "LMCache's chunks")
@@ -86,7 +86,7 @@ class KvstoreL2Connector:
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         def look_up(keys: list[str]) -> list[bool]:
             held = self._held(keys)
-            # A batch may mix several requests, so the hit statistics count each key separately.
+            # Count each key as a separate lookup, because a batch may mix several requests.
             self._store._count_lookup(keys, held, chain=False)
             return held
 
@@ -96,7 +96,7 @@ class KvstoreL2Connector:
         def load(keys: list[str], buffers: list[memoryview]) -> list[bool]:
             result = self._store.get(keys, buffers)
             self._warnings.check("loaded", result)
-            # A chunk that does not fill its buffer has the wrong shape, so its load must fail.
+            # Fail the load if a chunk is smaller than its buffer, since its KV shape must be wrong.
             sizes = zip(result, result.nbytes.tolist(), buffers, strict=True)
             return [bool(status) and size == buffer.nbytes for status, size, buffer in sizes]
 
@@ -137,10 +137,10 @@ class KvstoreL2Connector:
     def _call_for_allowed(
         self, call: Callable[..., list[bool]], keys: Sequence[str], *buffers: Sequence[memoryview]
     ) -> list[bool]:
-        """Runs the `call` function on the allowed keys, and returns False for each other key.
+        """Runs the `call` function on the keys, and returns a success flag for each.
 
-        With the "require_salt" option, only keys that have a cache salt are allowed. Each key is
-        checked separately because LMCache batches the chunks of several requests.
+        With the "require_salt" option, keys without a cache salt are skipped and get False. The
+        check is per key because one batch may mix several requests.
         """
         allowed = [not self._require_salt or k.count("@") >= _SEPARATORS_WITH_SALT for k in keys]
         if all(allowed):

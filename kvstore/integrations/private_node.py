@@ -26,7 +26,7 @@ from kvstore.finalize import Finalizer
 
 # The startup timeout is long because the node may have to scan a large SSD tier.
 _START_S: Final = 120.0
-_SAVE_S: Final = 20.0  # At shutdown, the node has this long to write its pool to the SSD tier.
+_SAVE_S: Final = 20.0  # This timeout limits flushing the node's DRAM to SSD at shutdown.
 _DETACH: Final = """
 import os, runpy
 if child := os.fork():
@@ -90,7 +90,7 @@ class _Run:
         environment = {k: v for k, v in os.environ.items() if not k.startswith("KVSTORE_")}
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
         with contextlib.ExitStack() as stack:
-            # The node logs to a file, since a pipe would break when the engine exits first.
+            # The node logs to a file, because a pipe would break if the node outlived the engine.
             self._log, self._log_read = stack.enter_context(tempfile.TemporaryFile()), 0
             starter = subprocess.Popen(
                 [sys.executable, "-c", _DETACH, "node", *flags],
@@ -125,8 +125,7 @@ class _Run:
     def read_log(self, *, again: bool = False) -> list[str]:
         """Returns the node's log lines since the last call.
 
-        With `again=True`, it reads from the start of the log and leaves the read position
-        unchanged.
+        With `again=True`, returns the log from its beginning, without affecting later calls.
         """
         text = os.pread(self._log.fileno(), 1 << 20, 0 if again else self._log_read)
         text = text[: text.rfind(b"\n") + 1]
@@ -165,7 +164,7 @@ def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> Non
         # An exited node must not be signalled, because its pid may have been reused.
         if _has_ended(output, 0):
             return
-        # Closing the node's stdin is not enough, since a forked child may keep the pipe open.
+        # Send a signal, because the node sees no EOF on stdin while a forked child holds the pipe.
         os.kill(pid, signal.SIGTERM)
         if not _has_ended(output, 2 * _SAVE_S):
             os.kill(pid, signal.SIGKILL)

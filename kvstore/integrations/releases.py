@@ -33,9 +33,9 @@ def minor_of(version: str) -> Minor:
 class Releases:
     """The range of an engine's minor releases that an adapter is tested with.
 
-    Two fields keep old block keys valid. Engine releases up to `shared_until` share one namespace,
-    as in kvstore 0.3.0. For releases up to `literal_until`, keys also depend on unused weight files
-    and on how a dtype is spelled, as in kvstore 0.4.0.
+    Two fields keep the block keys of older kvstore releases valid. `shared_until` is the last
+    engine release whose version is left out of the keys, as in kvstore 0.3.0. `literal_until` is
+    the last one that uses kvstore 0.4.0's keys (see `is_literal`).
     """
 
     adapter: str
@@ -75,17 +75,18 @@ class Releases:
         )
 
     def is_literal(self, version: str) -> bool:
-        """Returns whether this engine version computes block keys as kvstore 0.4.0 did.
+        """Returns whether this engine version keeps the block keys of kvstore 0.4.0.
 
-        Those keys also depend on unused weight files and on how a dtype is spelled.
+        That release hashed all weight files, even unused ones, and did not normalise dtype aliases
+        such as "half".
         """
         return minor_of(version) <= self.literal_until
 
     def namespace_facts(self, version: str) -> list[str]:
         """Returns the engine version strings to hash into the namespace.
 
-        A development build is identified by its full version string, because it carries the
-        previous release's number but may behave like the next release.
+        A development build uses its full version string, because it may compute different KV than
+        the release with the same number.
         """
         if ".dev" in version:
             return [f"{self.engine} {version}"]
@@ -122,8 +123,8 @@ def unknown_settings(
 def _text(value: Any) -> str:
     """Formats a setting's value so that equal values give the same text in every process.
 
-    The exception is a value whose `repr` contains a memory address. That is safe, because engines
-    with different texts merely share no KV.
+    If a value's `repr` contains a memory address, the text differs between processes. That causes
+    cache misses, but never a wrong hit.
     """
     if isinstance(value, enum.Enum):
         return _text(value.value)

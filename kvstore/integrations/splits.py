@@ -28,7 +28,7 @@ from kvstore import KVGroup, Span
 from kvstore.errors import InvalidArgument
 from kvstore.paged.groups import GroupKeys
 
-# Each entry of "pipeline_splits" adds a connection per process and a prefix match per request.
+# The number of pipeline layouts is limited, because each costs extra connections and lookups.
 SPLITS_MAX: Final = 4
 _OPTION: Final = '"pipeline_splits"'
 
@@ -56,9 +56,9 @@ class HeldGroup:
 
 @dataclass(frozen=True, slots=True)
 class SplitLoad:
-    """The blocks of a hit that were saved by engines with a different pipeline-parallel layout.
+    """A load of blocks that were saved with a different pipeline-parallel layout.
 
-    `split` is the index of that layout, not counting this engine's own layout.
+    `split` is an index into the list of other layouts.
     """
 
     split: int
@@ -108,7 +108,7 @@ def read_splits(given: object, num_layers: int) -> list[tuple[int, ...]]:
 
 
 def _even_split(num_layers: int, stages: int) -> tuple[int, ...]:
-    """Divides layers evenly. As in vLLM, the remainder goes to the stages just before the last."""
+    """Divides the layers among the pipeline stages in the same way as vLLM's default."""
     each, left = divmod(num_layers, stages)
     return (each,) * (stages - 1 - left) + (each + 1,) * left + (each,)
 
@@ -136,8 +136,8 @@ def groups_of_split(own: Sequence[HeldGroup], split: Sequence[int]) -> list[Held
 def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
     """Parses each layer's index from its name, and checks that the indices ascend.
 
-    If a model has only one full-attention KV group, its block keys do not depend on the layer
-    order, so a different order would go unnoticed.
+    Block keys do not always include the layer order, so without this check KV could be loaded into
+    the wrong layers.
     """
     numbers = [-1]
     for name in names:
@@ -152,9 +152,9 @@ def _layer_numbers(names: Sequence[str], num_layers: int) -> list[int]:
 
 
 def layers_to_load(groups: Sequence[HeldGroup], views: Mapping[str, Any]) -> dict[int, list[Any]]:
-    """Returns this worker's KV memory, grouped as in another pipeline-parallel layout.
+    """Regroups this worker's layers to match the KV groups of another pipeline layout.
 
-    `views` maps layer names to that memory. The result is passed to `register_groups`.
+    `views` maps layer names to KV memory. The result is passed to `register_groups`.
     """
     return {
         number: [views.get(name) for name in held.layers]
@@ -200,7 +200,7 @@ class PendingSplitMatch:
     splits: Splits
     keys: Sequence[kvstore.Keys]
     pending: Sequence[kvstore.PendingMatch]
-    counts: bool  # If true, the request has yet to be counted in the hit statistics.
+    counts: bool  # If true, this lookup must still be added to the hit statistics.
 
     def done(self) -> bool:
         """Returns whether `wait` would return immediately."""
@@ -235,10 +235,10 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Chooses for each block the pipeline-parallel layout to load it from, or -1 for a miss.
+        """Returns, for each block, which pipeline layout to load it from, or -1 for a miss.
 
-        `family` identifies a set of layers with the same page table and KV format. The first layout
-        that stores all of those layers is chosen.
+        Only the layers in `family` are considered, which share a page table and a KV format. If
+        several layouts have the block, the first one wins.
         """
         held = np.array(
             [
@@ -269,10 +269,10 @@ class SplitMatch(kvstore.GroupMatch):
         ]
 
     def _spans_from(self, split: int, needed: Sequence[Span]) -> Iterator[Span]:
-        """Yields the block ranges in `needed` that come from pipeline-parallel layout `split`.
+        """Yields the parts of the `needed` spans that must be loaded from pipeline layout `split`.
 
-        KV groups with the same page table and KV format need the same blocks, so only one such
-        group is examined.
+        KV groups with the same page table and format have identical spans, so duplicates are
+        skipped.
         """
         for family, span in {self._families[0][span.group]: span for span in needed}.items():
             served = self._sources[family][span.first : span.end] == split

@@ -37,7 +37,7 @@ _SAMPLES: Final = 256  # The fingerprint samples about this many values of each 
 _VOLATILE: Final = ("transformers_version", "_name_or_path", "use_cache", "architectures")
 _ROUNDING: Final = 0.05  # Two runs of the same GPU kernel differ by less than this fraction.
 _KEEP_POSITIONS: Final = ("glm_image",)
-# For plain text, these inputs contain only zeros.
+# These inputs are accepted only if they are all zeros, as they are for plain text.
 _TOKEN_TYPES: Final = ("token_type_ids", "mm_token_type_ids")
 _ONE_SEQUENCE: Final = ("num_beams", "num_return_sequences")
 # These arguments make `generate` manage its KV differently, or modify the prompt.
@@ -121,7 +121,7 @@ class PrefixCache:
         # Token types change the KV, because GPT-2 adds an embedding for them.
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        # kvstore 0.2.0 may have stored wrong KV for models with position offsets, so use new keys.
+        # Salt the keys to avoid the wrong KV that kvstore 0.2.0 stored for models like Qwen-VL.
         if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()
@@ -160,7 +160,7 @@ class PrefixCache:
 
     def _load(self, keys: kvstore.Keys) -> tuple[Any, bool]:
         """Returns a cache that holds the stored prefix, and whether the store was reachable."""
-        # Without a config, DynamicCache keeps all tokens even for sliding-window layers.
+        # Pass no config, so that DynamicCache keeps all tokens even in sliding-window layers.
         past = DynamicCache()
         try:
             match = self.store.match_prefix(keys)
@@ -183,7 +183,7 @@ class PrefixCache:
         return past, True
 
     def _save(self, keys: kvstore.Keys, past: Any, cached: int) -> int:
-        """Saves the blocks after the first `cached` tokens, and returns the tokens stored."""
+        """Saves the blocks after the first `cached` tokens. Returns the number of tokens stored."""
         tokens = self.store.spec.block_tokens
         first = cached // tokens
         if len(keys) <= first:
@@ -193,7 +193,7 @@ class PrefixCache:
             view.copy_(tensor[0, :, cached : len(keys) * tokens].unflatten(1, (-1, tokens)))
         try:
             result = self.store.put(keys, blocks, skip_blocks=first)
-        except kvstore.StaleKeys:  # The namespace was cleared after the keys were computed.
+        except kvstore.StaleKeys:  # A concurrent `clear()` has invalidated the keys.
             return 0
         self._warnings.check("saved", result)
         return result.stored * tokens
@@ -255,10 +255,10 @@ def _is_causal(model: Any) -> bool:
 
 
 def _forget_offsets(model: Any) -> bool:
-    """Resets the model's position offsets to 0, and returns whether it has any.
+    """Resets the model's RoPE position offsets to 0, and returns whether it has any.
 
-    Qwen-VL and GLM-4V keep the offset from the previous prompt, and apply it to every call that
-    passes in KV. Plain text needs an offset of 0.
+    Otherwise Qwen-VL and GLM-4V would apply the previous prompt's offset when they resume from
+    cached KV.
     """
     owners = [module for module in model.modules() if "rope_deltas" in vars(module)]
     for module in owners:
@@ -287,7 +287,7 @@ def _keeps_state(model: Any) -> bool:
 
     training = [module for module in model.modules() if module.training]
     try:
-        for module in training:  # Dropout would make any two runs differ.
+        for module in training:  # Disable dropout, so that the two runs can be compared.
             module.training = False
         pairs = zip(continued(interrupted=False), continued(interrupted=True), strict=True)
     finally:

@@ -36,7 +36,7 @@ class Identity:
 
 
 def setting_facts(settings: Iterable[str]) -> list[tuple[str, str]]:
-    """Converts each `name=value` string into the pair (name, `name=value`)."""
+    """Pairs each `name=value` string with its name."""
     return [(setting.partition("=")[0], setting) for setting in settings]
 
 
@@ -71,9 +71,9 @@ def fingerprint(folder: Path | None, *more: str) -> str:
 def identity_of(
     folder: Path | None, more: Iterable[tuple[str, str]], load_format: str | None = None
 ) -> Identity:
-    """Returns a fingerprint of the weight files and the (name, text) pairs, with its inputs.
+    """Hashes the weight files in `folder` together with the (name, text) pairs in `more`.
 
-    If the engine's `load_format` is given, files that it never loads are left out.
+    If `load_format` is given, only the files that the engine would load are hashed.
     """
     digest, facts = hashlib.sha256(), {}
     for name, text in more:

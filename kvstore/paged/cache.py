@@ -108,7 +108,8 @@ class PageTransfers:
         self._lock = threading.Lock()
         # This list holds background transfers until `drain` reports them. `_lock` guards it.
         self._under_way: list[_UnderWay] = []
-        # Weak keys let garbage collection abort an abandoned save. `_lock` guards this dict.
+        # The references are weak, so that an abandoned save is garbage-collected and aborted.
+        # `_lock` guards `_layer_wise`.
         self._layer_wise = weakref.WeakKeyDictionary[LayerSave | LayerLoad, _LayerWise]()
         # Each executor starts its thread on first use, and the thread ends with this cache.
         self._layer_saves = ThreadPoolExecutor(1, "kvstore-save")
@@ -213,7 +214,8 @@ class PageTransfers:
         *,
         loads: bool,
     ) -> LayerCall:
-        self._native.version()  # This call raises in a forked child, which has no worker threads.
+        # This call fails fast in a forked child, where the worker threads do not exist.
+        self._native.version()
         bands[0].pages.buffers(pages, loads).release()  # This call validates the page numbers.
         _check_free(tag, pages, self._running(), loads=loads)
         thread = self._layer_loads if loads else self._layer_saves
@@ -230,8 +232,8 @@ class PageTransfers:
     ) -> _core.Buffers:
         """Returns the pages' buffers for a whole-block transfer, or raises BufferBusy.
 
-        The C++ core detects conflicts between whole-block transfers. Conflicts with layer-wise
-        transfers are checked here, because the core sees those only while a layer is being copied.
+        Only conflicts with layer-wise transfers are checked here, because the C++ core does not
+        track those transfers between layers. The core detects all other conflicts.
         """
         buffers = memory.buffers(pages, loads, ordered)
         if self._layer_wise:
@@ -276,7 +278,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Signal that the engine is busy, so that background page-locking of the pool slows down.
+        # Tell the background page-locking thread to slow down while the engine is busy.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}
@@ -307,16 +309,17 @@ class PageTransfers:
         )
 
     def fence(self, pages: Any = None) -> None:
-        """Waits until no background transfer uses `pages`, or any page if None. The engine must
-        call this before overwriting pages. The transfers' timeouts bound the wait. Any save that
-        this call waits for moves to the front of the queue, and stops giving priority to loads.
+        """Waits until no background transfer uses `pages`. With None, waits for all transfers.
+
+        The engine must call this before overwriting pages. Saves normally yield to loads, but the
+        awaited saves get top priority. The transfers' timeouts bound the wait.
         """
         _core.note_engine_work()
         under_way = self._running()
         if pages is not None and under_way:
             wanted = page_numbers(pages, None)
             under_way = [t for t in under_way if np.isin(t.pages, wanted).any()]
-        # Move all these transfers to the front of the queue first, so no other save delays them.
+        # Prioritise all of these transfers before waiting, so that other saves cannot delay them.
         for one in under_way:
             if isinstance(one.transfer, Transfer):
                 one.transfer._transfers.native.hurry(one.transfer._native)
@@ -348,9 +351,10 @@ class PageTransfers:
 def _check_free(
     tag: Hashable, pages: npt.NDArray[np.int64], others: Sequence[_UnderWay], *, loads: bool
 ) -> None:
-    """Raises BufferBusy if another transfer is using any of `pages`, unless both transfers are
-    saves. Loads with the same tag may also overlap, because KV groups that share a page table use
-    the same page numbers.
+    """Raises BufferBusy if a new transfer on `pages` conflicts with a running one.
+
+    Two saves never conflict. Neither do loads with the same tag, because they fill different KV
+    groups that may share page numbers.
     """
     for other in others:
         together = tag is not None and (other.loads, other.tag) == (loads, tag)

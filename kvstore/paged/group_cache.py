@@ -30,34 +30,31 @@ from kvstore.spec import check_int
 from kvstore.transfer import Transfers
 
 Numbers = npt.NDArray[np.int64]
-# A put consists of a KV group number, the page numbers, and the block keys.
+# A `_Put` is (KV group number, page numbers, block keys).
 _Put = tuple[int, Numbers, npt.NDArray[np.uint8]]
 
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """Describes one read of a load: which writer rank's data to read, which bytes of it, and the
-    destination memory.
-    """
+    """The part of a load that reads one tensor-parallel rank's stored shard."""
 
-    rank: int  # This tensor-parallel rank of the writing engine stored the data.
-    pages: _core.Pages  # The KV heads are loaded into this memory.
-    # A partial read of the stored block is given as (offset, length, stride); None reads it all.
+    rank: int  # `rank` is the tensor-parallel rank that saved the data.
+    pages: _core.Pages  # `pages` is the destination memory.
+    # `strided` is the (offset, length, stride) to read, or None to read the whole block.
     strided: tuple[int, int, int] | None
 
 
 class _GroupPages:
-    """One KV group's memory on this rank. The class also works out which stored bytes to load into
-    that memory.
+    """One KV group's memory on this rank.
 
-    The rank holds either all layers of the group or a contiguous range of them. A block stores its
-    layers in order, so such a range is one byte range of the block.
+    The rank may hold only a contiguous range of the group's layers. It then loads only the matching
+    byte range of each block.
     """
 
     def __init__(self, keys: GroupKeys, number: int, layers: Any) -> None:
         group, rank, size = keys.groups[number], keys.spec.rank, keys.spec.world_size
         self._rank, self._size, self._part_bytes = rank, size, keys.spec.parts.part_bytes
-        # These fields count the KV group's layers before and after the ones that this rank holds.
+        # `_before` and `_after` count the layers that belong to earlier and later pipeline stages.
         self._before = self._after = 0
         if isinstance(layers, list | tuple) and any(layer is None for layer in layers):
             held = _held_run(group, layers)
@@ -114,7 +111,7 @@ class _GroupPages:
                 f"only be read by as many ranks as stored them ({self._size})"
             )
         theirs = self._group.block_spec(writers).heads_per_rank
-        # If the writer had more ranks than KV heads, this many ranks held each head.
+        # `copies` is the number of ranks that shared each KV head in the engine that saved it.
         copies = max(1, writers // heads)
         begin = self._rank * heads // self._size
         end = begin + self._form.heads_per_rank
@@ -134,7 +131,7 @@ class _GroupPages:
                 strided = layer_range if count == stride else (first, count, stride)
                 yield _Share(rank, describe_pages(form, views), strided)
                 continue
-            # One strided read would run past our last layer, so read each K and V separately.
+            # Read each K and V separately, as one strided read would include other stages' layers.
             start, _, block_bytes = layer_range
             halves = [a if len(a) > 1 else [a[0][:, 0], a[0][:, 1]] for a in views]
             for number, half in enumerate(itertools.chain.from_iterable(halves)):
@@ -179,7 +176,7 @@ class GroupCache(PageTransfers):
         super().__init__(native, transfers, timeout_s)
         if beside is not None:
             self._join(beside)
-            # Use LRU, since adaptive eviction cannot track a prompt stored in two namespaces.
+            # Use LRU, because adaptive eviction cannot track a prompt across pipeline layouts.
             beside._native.evict_by_lru()
         # Use LRU on old nodes, whose adaptive policy would evict a prompt's KV groups separately.
         if len(keys.groups) > 1:
@@ -204,11 +201,12 @@ class GroupCache(PageTransfers):
         timeout: float | None = None,
         node: str = "",
     ) -> int:
-        """Stores the spans' pages, and returns the number of blocks that this worker saves. `keys`
-        must cover the request from its first block.
+        """Stores the spans' pages, and returns the number of blocks that this worker saves.
 
-        Earlier blocks are marked as recently used only if a hit on the whole saved prefix needs
-        them. If several ranks hold the same latents or KV head, only the first rank stores them.
+        `keys` must cover the request from its first block. The save also marks earlier blocks as
+        recently used, if a hit on the saved prefix would need them. KV that is identical on several
+        ranks is stored only by the first of them.
+
         `node` and the errors InvalidArgument and BufferBusy are the same as in `PagedCache.save`.
         """
         chain, version, _ = resolve_keys(self._keys.spec, keys)
@@ -261,11 +259,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # Engines recompute a prompt's last token, so also keep the window for a shorter hit.
+            # Keep slightly more than one window, because a hit must end before the last token.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # A put's last keys are evicted first, so list the prompt's earliest blocks last.
+                # Reverse the blocks so the oldest is evicted first, as eviction starts at the end.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])

@@ -35,7 +35,7 @@ from kvstore.transfer import Transfer, Transfers
 from kvstore.types import Status
 
 WRITER_SIZES: Final = (1, 2, 4, 8, 16)
-# A match looks up at most about this many sliding-window or recurrent-state keys, taking 1 ms.
+# This cap on sliding-window and recurrent-state keys keeps a lookup to about 1 ms.
 _SUFFIX_KEYS_MAX: Final = 16384
 _TOKENS_MAX: Final = 1 << 62
 
@@ -43,11 +43,11 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class GroupMatch:
-    """Records which blocks of each KV group were cached. Like `Match`, it is only a hint.
+    """Records which blocks of each KV group were cached. They may be evicted before the load.
 
-    `answered` is false if the store could not be reached, which counts as a miss. `disk_tokens` is
-    the number of matched tokens that were only on an SSD; it is not reported for a match with
-    `again=True`.
+    `answered` is false if the store was unreachable, which counts as a miss. `disk_tokens` is the
+    number of matched tokens that were only on an SSD. A repeated match (`again=True`) does not
+    report `disk_tokens`.
     """
 
     __slots__ = ("_keys", "_writers", "answered", "disk_tokens")
@@ -68,8 +68,10 @@ class GroupMatch:
         return self._writers[group]
 
     def longest(self, *, computed: int = 0, limit: int | None = None, lookahead: int = 0) -> int:
-        """Returns the length in tokens of the longest prefix that every group can serve, or 0 if it
-        does not exceed `computed`. The result is a multiple of every group's block size.
+        """Returns the length in tokens of the longest prefix that is cached in every KV group.
+
+        The result is a multiple of every group's block size. It is 0 if the hit adds nothing to the
+        tokens that the engine already has.
 
         computed: the number of leading tokens whose KV the engine already has. Their blocks need
             not be cached, except in the first full or latent group, which is matched as a prefix.
@@ -128,9 +130,7 @@ class GroupMatch:
     def _counted_pages(
         self, tokens: int, tables: Sequence[Sequence[int]], computed: int
     ) -> Sequence[int]:
-        """Returns the pages that hold the token range [computed, tokens) in the primary KV group,
-        which is the only group that the hit statistics count.
-        """
+        """Returns the primary KV group's loaded pages, which the hit statistics count."""
         size = self._keys.groups[self._keys.primary].block_tokens
         return tables[self._keys.primary][computed // size : tokens // size]
 
@@ -152,7 +152,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # Also try our own TP size, as releases up to 0.4.0 stored shared KV heads once per rank.
+        # Include the full TP size, because kvstore 0.4.0 and older did not deduplicate KV heads.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))
@@ -166,21 +166,20 @@ class GroupMatcher:
     def start(
         self, chain: KeyArray, *, again: bool, gaps: bool, counts_hit: bool = True
     ) -> PendingMatch:
-        """Starts a background match. Keys beyond the maximum number of blocks per prompt count as
-        missing.
+        """Starts a prefix match in the background. Overlong prompts are truncated.
 
-        If `counts_hit` is set, the result of `longest` goes into the hit statistics. Otherwise the
-        caller must pass the actual hit length to `count_hit`.
+        By default, the longest hit is recorded in the hit statistics. With `counts_hit=False`, the
+        caller must record the hit by calling `count_hit`.
         """
         keys = self._keys
         counted = keys.groups[keys.primary].whole_prefix and not again
 
         def ask_again(match: GroupMatch) -> Transfer[GroupMatch] | None:
-            """Sends a second request if the first may have overlooked blocks, or returns None.
+            """Retries the lookup with other TP sizes, or returns None if that cannot help.
 
-            The server assumes that all KV groups were stored at the same TP size as the primary
-            group, which can be wrong if their head counts differ. The second request lists only one
-            size for the primary group, which makes the server try every size for the others.
+            The first lookup assumes that all KV groups were stored at the same TP size, which may
+            be wrong if their head counts differ. The retry fixes the primary group's size, so that
+            the server tries every size for the other groups.
             """
             if not self._lacks_sizes(match):
                 return None
@@ -188,7 +187,7 @@ class GroupMatcher:
 
             def joined(rest: GroupMatch) -> None:
                 rest._writers[keys.primary] = match.writers(keys.primary)
-                # Keep the first request's hits, because the second request may have failed.
+                # Merge in the hits of the first lookup, in case this second lookup has failed.
                 for number, row in enumerate(rest._writers):
                     np.copyto(row, match.writers(number), where=row == 0)
                 rest.answered, rest.disk_tokens = match.answered, match.disk_tokens
@@ -235,9 +234,9 @@ class GroupMatcher:
         return transfer
 
     def _lacks_sizes(self, match: GroupMatch) -> bool:
-        """Returns whether a second request at other TP sizes could find more blocks. That may be so
-        if some KV group had no hits at all, or if the primary KV group matched a longer prefix than
-        the others.
+        """Returns whether to retry the lookup with other tensor-parallel sizes.
+
+        A retry can help if the primary KV group has a hit for which another group lacks blocks.
         """
         keys = self._keys
         if not self._mixed_sizes or not len(held := np.flatnonzero(match.writers(keys.primary))):
@@ -246,9 +245,10 @@ class GroupMatcher:
         return match.longest() < end or not all(match.writers(i).any() for i in self._order)
 
     def _window(self, number: int) -> int:
-        """Returns how many blocks at the end of a prefix must be cached for a hit in this KV group,
-        or 0 if all must be. The count includes a margin, because an engine always recomputes a
-        prompt's last token, which moves the attention window back.
+        """Returns the KV group's attention window in blocks, or 0 for full attention.
+
+        A margin is added, because a hit ends before the prompt's last token and so needs slightly
+        earlier blocks.
         """
         group, keys = self._keys.groups[number], self._keys
         tokens = 0 if group.whole_prefix else max(group.window_tokens, 1) + keys.unit
@@ -276,8 +276,9 @@ class GroupMatcher:
             self._native.count_lookup(asked, codes, chain=True, were_read=False)
 
     def _count_incomplete(self, match: GroupMatch, tokens: int) -> None:
-        """Corrects the hit statistics for blocks that the server counted as hits in the primary
-        group, but that are unusable because another group's blocks are missing.
+        """Corrects the hit statistics when the usable hit is shorter than the server assumed.
+
+        The server counts only the primary KV group, but a hit needs the blocks of every group.
         """
         keys, group = self._keys, self._keys.primary
         found = int(np.append(match.writers(group) == keys.own_size(group), False).argmin())
@@ -286,9 +287,10 @@ class GroupMatcher:
             self._native.count_unread("incomplete", max(0, lacking))
 
     def _reaches(self, blocks: int) -> list[int]:
-        """Returns a search limit for each KV group, to keep lookups of long prompts cheap. A limit
-        of n searches only the last n blocks of the cached full-attention prefix, and 0 searches the
-        whole prompt.
+        """Returns how many blocks to search in each KV group, or 0 for no limit.
+
+        The search goes backwards from the end of the full-attention hit. The limit keeps lookups of
+        long prompts cheap.
         """
         keys, size = self._keys, self._keys.spec.block_tokens
         partial = [i for i, group in enumerate(keys.groups) if not group.whole_prefix]

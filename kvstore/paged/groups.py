@@ -228,7 +228,7 @@ class GroupKeys:
         self.groups = tuple(spec.groups) if isinstance(spec, GroupSpec) else (_only_group(spec),)
         # A hit must end on a block boundary in every group, so its length is a multiple of `unit`.
         self.unit = math.lcm(*(group.block_tokens for group in self.groups))
-        # The primary KV group is stored under the prompt's own keys, so `match_prefix` finds it.
+        # The primary KV group uses the unmodified block keys, so that `match_prefix` can find it.
         self.primary = next((i for i, g in enumerate(self.groups) if g.whole_prefix), 0)
 
     def own_size(self, group: int) -> int:
@@ -238,9 +238,7 @@ class GroupKeys:
         return ranks if ranks % most else most
 
     def own_shard(self, group: int) -> int:
-        """Returns the rank number under which this rank's data is stored in the KV group. Ranks
-        with identical data get the same number.
-        """
+        """Returns this rank's shard index in the KV group. Ranks with identical KV share it."""
         return self.spec.rank * self.own_size(group) // self.spec.world_size
 
     def stores(self, group: int) -> bool:
@@ -280,8 +278,8 @@ def shard_keys(
 ) -> npt.NDArray[np.uint8]:
     """Returns a KV group's block keys as an array of shape (ranks, blocks, 32).
 
-    `ends` has the prompt's prefix hash at the end of each block, and `size` is the tensor-parallel
-    size. `group` is None for the primary group.
+    `ends` holds each block's prefix hash, and `size` is the tensor-parallel size. `group` is None
+    for the primary group.
     """
     words = ends.copy()
     words.view(np.uint32)[:, -1] = 0
@@ -311,6 +309,6 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
-        # With a plain BlockSpec, ranks that share a KV head each store a copy, as in `Store.put`.
+        # A plain BlockSpec does not deduplicate KV heads across ranks, to match `Store.put`.
         shards=max(spec.world_size, spec.kv_heads),
     )

@@ -52,12 +52,15 @@ class Band:
 
 
 def bands_of(form: BlockSpec, views: list[list[Any]], part_bytes: int) -> list[Band]:
-    """Splits the layers in `views` into groups that are transferred together. Each group must cover
-    whole checksummed parts, so it ends at a multiple of `part_bytes` or at the end of the block.
+    """Splits the layers in `views` into groups that are transferred together.
+
+    A block has one checksum per `part_bytes`, so each group must end on such a boundary to be
+    verified.
     """
     assert form.block_bytes is not None
     sizes = [form.block_bytes // len(views)] * len(views)
-    # If the spec gives no layer size, ask the arrays; failing that, move all layers at once.
+    # An opaque spec has no layer sizes, so take them from the arrays.
+    # If the layer sizes do not add up to a block, all layers are transferred together.
     if form.opaque:
         sizes = [sum(getattr(a, "nbytes", 0) // a.shape[0] for a in arrays) for arrays in views]
         if sum(sizes) != form.block_bytes:
@@ -85,8 +88,7 @@ class LayerCall:
 
 
 class _Steps(Generic[T]):
-    """The base class of layer-wise transfers. Steps run on an executor until one of them returns a
-    result or raises.
+    """The base class of layer-wise transfers, which run as a series of tasks on an executor.
 
     Ctrl-C during a wait cancels the transfer, and is re-raised once the pages are no longer in use.
     """
@@ -229,7 +231,7 @@ class LayerSave(_Steps[PutResult]):
         """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
         TimeoutError after `timeout` seconds, and the errors of `Store.put`.
         """
-        # Do not abort a save that has already failed, or later `layer` calls would raise.
+        # Skip the abort if the save has failed, so that later `layer` calls stay harmless.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -288,11 +290,10 @@ class LayerSave(_Steps[PutResult]):
 
 
 class LayerLoad(_Steps[GetResult]):
-    """A layer-wise load, returned by `load_layers`. It loads the cached prefix and verifies each
-    layer.
+    """A layer-wise load of the cached prefix, returned by `load_layers`. Each layer is verified.
 
-    If blocks on SSD do not all fit in the node's DRAM, they are loaded in several batches. A layer
-    is then ready only once it has arrived for the last batch.
+    Blocks on SSD are loaded in several batches if they do not all fit in the node's DRAM. In that
+    case, no layer is ready until the last batch is being loaded.
     """
 
     def __init__(
@@ -303,21 +304,23 @@ class LayerLoad(_Steps[GetResult]):
     ) -> None:
         super().__init__(call)
         self._lease_from, self._is_held = lookup, is_held
-        # Blocks on SSD may load in several batches; the current one starts at block `_first`.
+        # `_first` is the first block of the current batch, since SSD loads may take several.
         self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
-        # These fields count the leading blocks without errors, and the layers loaded so far.
+        # `_good` is the number of blocks before the first failure.
+        # `_arrived` is the number of layers loaded so far.
         self._good = self._arrived = 0
         # Create all buffers now, so that the copies do not wait for CUDA work queued later.
         self._buffers = [band.pages.buffers(call.pages, True) for band in call.bands]
         self._then(self._lookup)
 
     def wait_layer(self, layer: int, timeout: float | None = None) -> int:
-        """Waits until all layers up to and including `layer` have arrived, and returns the number
-        of leading blocks that have them. A later layer may still fail, so only `wait` confirms that
-        a page is complete. Raises TimeoutError after `timeout` seconds, and the errors of
-        `Store.get`.
+        """Waits until layers 0 to `layer` have loaded, and returns the length of the loaded prefix
+        in blocks.
+
+        A later layer may still fail, so only `wait` confirms that a page is complete. Raises
+        TimeoutError after `timeout` seconds, and the errors of `Store.get`.
         """
         layer = self._checked(layer)
         self._wait_for(lambda: self._arrived > layer or self.done(), timeout)
@@ -368,9 +371,9 @@ class LayerLoad(_Steps[GetResult]):
         return None
 
     def _begin_next_pass(self) -> None:
-        """Releases the leases on the blocks loaded so far, and starts loading the next batch of
-        blocks. The first batch has already waited for the caller's CUDA stream, so later batches do
-        not.
+        """Releases the finished batch's leases, and starts loading the next batch of blocks.
+
+        There is no need to wait for the caller's CUDA stream, because the first batch already did.
         """
         self._release()
         self._first = self._good

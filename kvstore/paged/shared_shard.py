@@ -21,8 +21,9 @@ KeyArray = npt.NDArray[np.uint8]
 
 
 class SharedShard:
-    """Translates a rank's block keys when several ranks hold identical KV, which is stored once
-    under a shared key. Only the primary KV group's keys are translated.
+    """Maps per-rank block keys to shared keys, so that KV replicated across ranks is stored once.
+
+    Only the primary KV group's keys are mapped.
     """
 
     def __init__(self, keys: GroupKeys, native: _core.Store) -> None:
@@ -38,17 +39,15 @@ class SharedShard:
         return cls(keys, native) if keys.own_size(keys.primary) < spec.world_size else None
 
     def aliases(self, keys: KeyArray) -> KeyArray:
-        """Replaces this rank's own keys with the keys that it shares with ranks holding identical
-        KV. Other keys are returned unchanged.
-        """
+        """Converts this rank's block keys to shared keys, and leaves all other keys unchanged."""
         own = Keys(keys).with_rank(self._spec.rank, self._spec.world_size).array
         shared = Keys(keys).with_rank(self._shard, self._size).array
         return np.where((keys == own).all(axis=1, keepdims=True), shared, keys)
 
     def stored(self, keys: KeyArray) -> KeyArray:
-        """Returns the key under which each block is stored. This is the rank's own key if the store
-        has it, as after a plain `put` or a save by release 0.4. Otherwise it is the key shared by
-        all ranks with identical KV.
+        """Returns each block's per-rank key if the store has it, and its shared key otherwise.
+
+        Blocks have per-rank keys if they were written by a plain `put` or by release 0.4.
         """
         found = self.aliases(keys)
         # If the node is unavailable, the caller's next request reports the error.
@@ -58,9 +57,10 @@ class SharedShard:
         return found
 
     def matched(self, chain: KeyArray, skip: int, ranks: int) -> tuple[KeyArray, int]:
-        """Returns the keys and the rank count to use for a prefix match. Blocks may be stored under
-        per-rank keys or under keys that ranks share, and a match across ranks cannot mix the two.
-        It uses per-rank keys if the first block after `skip` is stored that way.
+        """Returns the keys and the rank count to use for a prefix match.
+
+        A match across ranks must use either per-rank keys or shared keys throughout. The choice
+        follows how the first block after `skip` is stored.
         """
         found = self.stored(chain)
         if ranks == 1:

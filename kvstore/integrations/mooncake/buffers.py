@@ -35,7 +35,7 @@ class _OnGpu:
 class Buffers:
     """The buffers that a client has registered.
 
-    Writers replace the two lists instead of modifying them, so readers need no lock.
+    The lists are copy-on-write, so readers need no lock.
     """
 
     def __init__(self) -> None:
@@ -81,8 +81,7 @@ class Buffers:
 def _cpu_can_read(address: int) -> bool:
     """Returns whether the address is mapped as readable in this process.
 
-    This distinguishes GPU memory, which CUDA maps without read permission, from pinned and managed
-    memory.
+    This detects GPU memory, because CUDA maps it without read permission.
     """
     for line in Path("/proc/self/maps").read_bytes().splitlines():
         span, rights, _ = line.split(maxsplit=2)

@@ -15,7 +15,7 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# The answer that a node has no SSD is cached for this long, which is less than a restart takes.
+# The absence of an SSD is cached only briefly, because the node could restart with one.
 USAGE_S: Final = 0.25
 
 
@@ -31,10 +31,10 @@ class Nodes:
         return resolve_keys(self._spec, names)[0]
 
     def look(self, keys: Any) -> tuple[tuple[bool, bool, bool, bool], int]:
-        """Queries the nodes before an upsert, and returns (`UpsertView` fields, node list id).
+        """Fetches the state of the nodes before an upsert.
 
-        A standalone node is not asked whether it holds the keys, because the upsert's put will
-        reveal that.
+        Returns the fields of an `UpsertView`, and an id of the current node list. With a standalone
+        node, the existence check is skipped, because the put itself reports existing keys.
         """
         if (found := self._native.look_at_nodes(keys)) is not None:
             return found
@@ -54,18 +54,16 @@ class Nodes:
         self._native.check_nodes()
 
     def remove(self, keys: Any) -> tuple[int, list[bool]]:
-        """Removes the keys from all nodes, and returns a pair.
+        """Removes the keys from all nodes.
 
-        The first element identifies the set of nodes that were reached. The second says for each
-        key whether it had a hard pin.
+        Returns an id for the set of nodes that answered, and whether each key was hard-pinned.
         """
         return self._native.remove_with_pins(keys)
 
     def raise_counter(self, listed: int) -> bool:
         """Increments the upsert counter, which lets a node detect that it has missed an upsert.
 
-        The `listed` argument is the node list id from `look()`. Returns False if the node list has
-        changed since that call.
+        Returns False if the node list has changed since `look()` returned the id `listed`.
         """
         return self._native.raise_upsert_counter(listed)
 

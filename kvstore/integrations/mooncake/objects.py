@@ -42,15 +42,15 @@ NAME_BYTES_MAX: Final = 512  # The store accepts block names up to this length.
 _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
-# To save round trips, a get of unknown size first tries a buffer of up to this many bytes.
-# For objects above 1 MiB, copying costs more than the round trips that learn the size.
+# If an object's size is unknown, a get guesses a buffer size up to this limit.
+# Guessing saves round trips, which matter little for objects above 1 MiB.
 GUESS_BYTES_MAX: Final = 1 << 20
 # After removing objects, the client waits at most this long for the master's index to drop them.
 # The master's index lags because nodes report their changes only every 10 ms.
 REPORT_S: Final = 1.0
 SOFT_PIN_S: Final = 1800.0  # Soft pins last 30 minutes by default, as in Mooncake.
 SOFT_PIN_MS_MAX: Final = 2**42  # With this cap, the duration in nanoseconds fits into 63 bits.
-# If a node is older than release 0.5, the client soft-pins at most this fraction of its memory.
+# On nodes older than release 0.5, soft pins are limited to this fraction of the node's memory.
 SOFT_PIN_FRACTION: Final = 0.25
 _CODES: Final = {
     Status.OK: codes.OK,
@@ -115,9 +115,9 @@ class Objects:
         self._writers = {(1, False): self.store}
         self._nodes = {self.store: Nodes(self.store)}
         self._soft_pins = SoftPins()
-        # Removing these keys failed, so an unreachable node may still hold them.
+        # `_pending_removals` holds the keys whose removal failed and must be retried.
         self._pending_removals: set[Key] = set()
-        # `look_up` has counted these keys as misses, and they have not been stored since.
+        # `_missed` holds the keys already counted as misses, so that none is counted twice.
         self._missed: set[Key] = set()
         # These objects may have been stored without getting the pin that their put requested.
         self._pending_pins: set[Key] = set()
@@ -156,14 +156,14 @@ class Objects:
     # ---- put
 
     def put(self, keys: Sequence[Key], blocks: list[Any], config: ReplicateConfig) -> list[int]:
-        """Stores one block per key, in any form that `Store.put` takes, and returns the codes."""
+        """Stores one block per key, and returns a Mooncake status code for each."""
         names = names_of(keys)
         if not self.accepts(config, len(names)):
             return [codes.INVALID] * len(names)
 
         def put_part(part: slice) -> list[int]:
             check_keys(keys[part])
-            # A key whose removal failed is removed again first, or its old value could reappear.
+            # Retry any failed removal of these keys first, or an old value could reappear.
             if self._pending_removals:
                 self._remove([name for name in names[part] if name in self._pending_removals])
             return self._write(names[part], blocks[part], config, exclusive=False)
@@ -177,15 +177,15 @@ class Objects:
         return not fault
 
     def nodes(self, config: ReplicateConfig) -> Nodes:
-        """Picks the connection that puts with `config` use, and returns its `Nodes` wrapper."""
+        """Returns the `Nodes` wrapper of the connection that suits the put options in `config`."""
         writer = self._writer(config)
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Looks up keys on the main connection after another connection has upserted them.
+        """Refreshes the main connection's cache of missing keys after an upsert on another
+        connection.
 
-        Otherwise the main connection's cache would still say that the keys do not exist, and its
-        next put would not check for an existing value.
+        With a stale cache, the next put would skip its check for an existing value.
         """
         if nodes is not self._nodes[self.store]:
             self.store.exists(names)
@@ -228,7 +228,7 @@ class Objects:
     def _to_pin(self, names: list[Key], result: Statuses) -> list[int]:
         """Returns the indices of the objects that need a pin.
 
-        They were stored either by this put or by an earlier put that failed before pinning them.
+        This includes objects that an earlier put stored but failed to pin.
         """
         with self._lock:
             for name, status in zip(names, result, strict=True):
@@ -244,11 +244,12 @@ class Objects:
         if not config.with_hard_pin:
             self._pin_softly(names, config.soft_pin_ttl_ms)
         elif self.store.pin(names, keep=True) < len(names):
-            if exclusive:  # A pin can also fail because a concurrent upsert has removed the object.
+            # A concurrent upsert may have removed an object before it could be pinned.
+            if exclusive:
                 lost = {name for name in names if not self.store.pin([name], keep=True)}
                 if not any(map(self._pin_is_refused, lost)):
                     return [codes.EXISTS if name in lost else codes.OK for name in names]
-            # The put must fail, or the caller would believe that evictable objects are pinned.
+            # Fail the put, so that the caller does not assume that the objects are pinned.
             self.warnings.say("pin", "a hard pin was refused, so its batch was not stored")
             self.store.remove(names)
             return [codes.NO_SPACE] * len(names)
@@ -283,7 +284,7 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # `unpin_own` is used because `Store.unpin` could release the object's hard pin.
+            # Release only this client's soft pins. `Store.unpin` could also release a hard pin.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
@@ -297,11 +298,10 @@ class Objects:
         return [max(code, 0) for code in self._held(names_of(keys))]
 
     def look_up(self, keys: Sequence[Key]) -> list[int]:
-        """Works like `exists`, and also counts missing objects in the hit statistics.
+        """Works like `exists`, and also records misses in the hit statistics.
 
-        Misses must be counted here, because callers never call `get` for an object that does not
-        exist. Hits are counted by `get`. Callers often check the same key repeatedly, so a key
-        counts as only one miss until it is stored.
+        `get` records the hits, but never sees the misses, because callers check for existence
+        first. Repeated checks of a missing key count as one miss.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -329,7 +329,7 @@ class Objects:
                 self.store._count_lookup(some, [False] * len(some), chain=False)
 
     def _get(self, names: list[Key], targets: list[Any]) -> kvstore.GetResult:
-        """Reads the objects, and counts each as a lookup and a read in the hit statistics."""
+        """Reads the objects, and records the results in the hit statistics."""
         keys = kvstore.Keys(text_keys(self.store.spec, names))
         result = self.store.get(keys, targets)
         statuses = result.codes.tobytes()
@@ -400,8 +400,8 @@ class Objects:
     def _get_guessing(self, names: list[Key]) -> BufferHandle | int | None:
         """Reads one object into a buffer of guessed size, or returns None if it does not fit.
 
-        Most objects are no larger than earlier ones. Guessing avoids taking a lease to learn the
-        size, which saves two of four round trips.
+        Most objects are no larger than earlier ones, so the guess usually works. It saves the two
+        round trips that asking for the size would take.
         """
         value = BufferHandle(self._guess_bytes)
         try:
@@ -419,7 +419,7 @@ class Objects:
             values = [BufferHandle(length) for length in hit.lengths]
             result = hit.read(values)
         for value, size in zip(values, result.nbytes.tolist(), strict=True):
-            # A read that fails over to another node may find a newer, shorter value there.
+            # Trim the buffer, since a failover to another node may have read a shorter value.
             del value[size:]
         if values and len(values[-1]) <= GUESS_BYTES_MAX:
             self._guess_bytes = max(self._guess_bytes, len(values[-1]))
@@ -470,7 +470,7 @@ class Objects:
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # The master's index may list even keys that no node had, so the wait covers all keys.
+            # Wait even for keys that no node held, because a stale index may still list them.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.
@@ -499,15 +499,15 @@ class Objects:
         reached, was_pinned = nodes.remove(nodes.keys(names))
         with self._lock:
             self._pending_removals.difference_update(names)
-            # The soft pins are dropped, since their expiry could unpin a later put of the key.
+            # Forget the soft pins, or their expiry could unpin a new object with the same key.
             self._soft_pins.forget(names)
         return reached, was_pinned
 
     def _until_gone(self, names: list[Key]) -> None:
         """Waits until the master's index no longer lists the removed objects.
 
-        Mooncake never finds an object after its removal, but our master only learns of it from the
-        nodes' next reports. The wait ends early if one of the keys is put again.
+        Mooncake's callers expect a removal to be visible immediately, but the index is updated
+        asynchronously. The wait ends early if one of the keys is stored again.
         """
         deadline = time.monotonic() + REPORT_S
         while names and self.store.exists(names).any() and time.monotonic() < deadline:
@@ -536,13 +536,14 @@ class Objects:
 
 
 def _codes(result: Statuses, code_of: list[int] = _CODE_OF) -> list[int]:
-    # The CPU caches are cold after a transfer, which makes a plain loop faster than numpy here.
+    # A plain loop is faster than numpy here, because the CPU caches are cold after a transfer.
     return [code_of[status] for status in result.codes.tobytes()]
 
 
 def _text(name: Key) -> str:
     """Returns a block name as text for regex matching.
 
-    The name of an overlong key contains a hash, which is stripped so that no pattern matches it.
+    Very long keys are shortened with a hash. The hash is removed here, so that a pattern cannot
+    match it by accident.
     """
     return _DIGEST.sub("\0", name if isinstance(name, str) else name.decode(errors="replace"))

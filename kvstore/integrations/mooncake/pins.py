@@ -12,7 +12,10 @@ from collections.abc import Iterable
 
 
 class SoftPins:
-    """One client's soft pins. If they exceed the byte limit, those closest to expiry end early."""
+    """Tracks one client's soft pins.
+
+    If too many bytes are pinned, the pins that are closest to expiry are released early.
+    """
 
     def __init__(self) -> None:
         # `_pins` maps an object's name to the pin's sequence number and the object's size.

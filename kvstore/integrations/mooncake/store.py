@@ -33,7 +33,7 @@ from kvstore.integrations.options import AdapterOptions
 _DEFAULT: Final = ReplicateConfig()
 _HEALTHY, _NOT_SET_UP, _UNREACHABLE = 0, 1, 2
 # A `_Write` is a put or upsert function that takes (keys, values, config).
-# A `_Write` gets None for the values if the user's argument lists differ in length.
+# The values are None if the user passed lists of different lengths.
 _Write = Callable[[Sequence[Key], list[Any] | None, ReplicateConfig | None], list[int]]
 
 
@@ -119,7 +119,8 @@ class MooncakeDistributedStore:
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
         """Connects to the kvstore master or node at `server_address`, just as `setup` does.
 
-        Every kvstore client is a thin client, so there is no separate dummy mode.
+        Mooncake's dummy mode creates a client without storage of its own, which is true of every
+        kvstore client.
         """
         return self.setup("localhost", master_server_addr=server_address)
 
@@ -145,10 +146,10 @@ class MooncakeDistributedStore:
         return self._buffers.unregister(int(buffer_ptr))
 
     def _lists(self, count: int, addresses: Rows, sizes: Rows) -> list[Any] | None:
-        """Converts the addresses and sizes of `count` objects into one buffer list per object.
+        """Builds a list of buffers for each object from its addresses and sizes.
 
-        Returns None if `addresses` or `sizes` does not have `count` entries. An object whose
-        address and size lists differ in length gets an empty list.
+        Returns None unless there are exactly `count` objects. An object gets an empty list if its
+        addresses and sizes do not pair up.
         """
         if not count == len(addresses) == len(sizes):
             return None
@@ -289,8 +290,8 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         """Checks which keys exist.
 
-        In Mooncake, `policy` selects the objects to lease. kvstore only validates it, since its
-        existence checks take no leases.
+        `policy` is validated but has no effect. In Mooncake it selects the objects to lease, and
+        kvstore's existence checks take no leases.
         """
         if policy not in ("none", "LastHitOnly"):
             raise ValueError(f'the policy is {policy!r}; give "none" or "LastHitOnly"')
@@ -336,7 +337,7 @@ class MooncakeDistributedStore:
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
         found = self._get_into(keys, self._lists(len(keys), all_buffer_ptrs, all_sizes))
-        # An object that does not fill its buffers is KV of the wrong shape, so its read must fail.
+        # Fail the read if an object is smaller than its buffers, since its KV shape must be wrong.
         for i, (count, sizes) in enumerate(zip(found, all_sizes, strict=False)):
             if self._objects and 0 <= count < sum(sizes):
                 self._objects.warnings.say("short", f"{keys[i]!r} does not fill its buffers")
@@ -403,7 +404,7 @@ class MooncakeDistributedStore:
     ) -> list[int]:
         if len(keys) != len(values):
             return [INVALID] * len(keys)
-        # An invalid tensor is passed on as an empty list, so that only its own key fails.
+        # Replace an invalid tensor with an empty list, so that the rest of the batch succeeds.
         return write(
             keys, [self._or_none(tensors.pieces_of, each) or [] for each in values], config
         )

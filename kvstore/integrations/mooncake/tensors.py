@@ -43,7 +43,7 @@ _NUMBERS: Final = {f"torch.{name}": number for number, (name, _) in enumerate(DT
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """A decoded tensor header. The elements run from `offset` to the end of the object."""
+    """A decoded tensor header. `offset` is the byte at which the tensor's data starts."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -103,5 +103,5 @@ def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
-    # ctypes caches a type for every array size, so one huge array type is sliced for all sizes.
+    # Slice one huge array type, because ctypes would otherwise cache a new type for every size.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

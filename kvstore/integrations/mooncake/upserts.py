@@ -60,7 +60,7 @@ class _UpsertIo:
         self.nodes = objects.nodes(config)
         self.names = self._left = list(blocks)
         self.results: dict[Key, int] = {}
-        # This id identifies the set of nodes from which the upsert last removed the old values.
+        # `reached` identifies the set of nodes that answered the last `remove` call.
         self.reached: int | None = None
         self._keys, self._listed = self.nodes.keys(self.names), 0
 

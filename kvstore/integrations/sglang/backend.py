@@ -40,7 +40,7 @@ from kvstore.types import Status
 
 _log = logging.getLogger("kvstore.sglang")
 # The backend ignores the keys of the extra config that belong to SGLang itself.
-# The list includes keys that SGLang passes on only when a decode server offloads KV.
+# Some of these config keys appear only when a decode server offloads KV.
 _OF_SGLANG: Final = (
     *("backend_name", "module_path", "class_name", "interface_v1", "file_storage_path"),
     *("hicache_storage_pass_prefix_keys", "tp_lcm_size", "allocator", "prefetch_threshold"),
@@ -87,7 +87,7 @@ class KvstoreHiCache(HiCacheStorage):
         self._warnings = Warnings(_log, connection.address)
         self._warnings.connected(self._store, spec.model)
         self._pools: dict[str, Pages] = {}
-        # `_whole` names the pools seen so far in which a hit needs every page of the prefix.
+        # `_whole` names the pools that need every page of a prefix, as full attention does.
         self._whole = {"kv"}
         # Each load or save sample is a pair of (pages, GiB/s).
         self._loads: deque[tuple[int, float]] = deque(maxlen=_SAMPLES_MAX)
@@ -114,7 +114,7 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        # Nodes before protocol version 4 use LRU, as they would see each pool as its own prompt.
+        # Use LRU on older nodes, whose adaptive eviction cannot handle several pools per prompt.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
@@ -169,9 +169,9 @@ class KvstoreHiCache(HiCacheStorage):
     def _report_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
         """Reports saved pages to the store's adaptive eviction policy.
 
-        The policy cannot learn from lookups about generated pages, new sliding windows or new
-        recurrent states. SGLang saves a window or state before the pages that precede it, so the
-        policy may not know those pages yet. Such a report therefore lists the whole prefix.
+        Lookups show the policy only the prompt, so generated pages must be reported here. Sliding
+        windows and recurrent states are reported together with their whole prefix, because SGLang
+        saves them before it saves that prefix.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
@@ -206,7 +206,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # Adaptive eviction needs a block sequence, so a sliding window is saved newest page first.
+        # Save a sliding window in reverse, so that the store evicts its oldest page first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
@@ -240,7 +240,7 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        # Some models keep all data outside the "kv" pool, where this call cannot look it up.
+        # Report a miss if the model has no data in the "kv" pool, the only pool checked here.
         if not pages.block_bytes:
             return 0
         self._report_lookup(keys, extra_info)
@@ -260,8 +260,8 @@ class KvstoreHiCache(HiCacheStorage):
         if (held := self._held(pools, keys)) is None:
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
-        # A pool without a hit must report 0, or SGLang would use another rank's hit length.
-        # In `buffer_only` mode, a false hit would keep SGLang from ever saving the missing page.
+        # Report 0 for a pool with no hit, or SGLang would fill in another rank's hit length.
+        # A false hit is harmful, since SGLang's `buffer_only` mode would then never save the page.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)
@@ -329,7 +329,7 @@ class KvstoreHiCache(HiCacheStorage):
         chain, skip = _chain(pages, prefix or (), keys)
         try:
             result = self._store.get(chain[skip:], pages.blocks(len(keys), indices))
-            # The preceding pages are marked as used too, so they outlive the pages just loaded.
+            # Touch the whole prefix, so that it is not evicted before the pages that depend on it.
             if skip and result.blocks:
                 self._store.touch(chain[: skip + result.blocks])
         except KvstoreError as error:
@@ -372,10 +372,7 @@ class KvstoreHiCache(HiCacheStorage):
 
 
 def _window(transfer: Any) -> int | None:
-    """Returns how many pages at the end of a prefix a hit must load from the transfer's pool.
-
-    Returns None if a hit needs every page of the prefix.
-    """
+    """Returns the size of a pool's sliding window in pages, or None if a hit needs all pages."""
     trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
     return max(1, len(transfer.keys or ())) if trailing else None
 

@@ -14,15 +14,15 @@ from typing import TypeAlias
 
 from kvstore.integrations.sglang.pages import Pages
 
-# A `Tail` is a sliding-window or recurrent-state pool, with the hashes of its trailing pages.
+# A `Tail` pairs a sliding-window or recurrent-state pool with the hashes of a prompt's last pages.
 Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 
 class Chains:
     """Builds the block names of a prompt for one rank.
 
-    The `whole` argument lists the SGLang pools in which a hit needs every page of the prefix. The
-    KV pool must come first.
+    The `whole` argument lists the pools that need every page of a prefix, as full attention does.
+    The KV pool must come first.
     """
 
     def __init__(self, whole: Sequence[Pages], rank: int) -> None:
@@ -36,10 +36,10 @@ class Chains:
         return pages.tags_of_ranks if self._shared else pages.tags
 
     def names(self, hashes: Sequence[str], tails: Iterable[Tail] = ()) -> list[str]:
-        """Returns the block names of a prompt's pages, then of its sliding windows and states.
+        """Returns a prompt's block names, ordered so that the store evicts the last one first.
 
-        The store evicts from the end of this list, so each sliding window is listed with its oldest
-        page last.
+        The full-attention pages come first. Sliding windows and recurrent states follow, each from
+        its newest page to its oldest.
         """
         names = [f"{tag}:{page}" for page in hashes for tag in self._tags]
         for pages, last in tails:

@@ -42,16 +42,16 @@ def guarded() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """The sources of the server's weights, and the resolved settings that affect their values."""
+    """Describes where the server's weights come from, and the settings they are loaded with."""
 
     # `sources` holds the (path, revision) of the model, and of its draft model if there is one.
     sources: list[tuple[str, str | None]]
     download_dir: str | None
-    # This field names the flag, if any, that keeps the server from reading weight files.
+    # If the server does not read weight files, this field names the command-line flag responsible.
     unread_because: str
     context_length: int | None
     load_format: str
-    settings: dict[str, str]  # The keys are SGLang's command-line flags.
+    settings: dict[str, str]  # `settings` maps SGLang's command-line flags to their values.
 
 
 def served_weights() -> Weights:
@@ -70,7 +70,7 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # A bf16 KV cache is hashed like "auto", since block names include the actual dtype anyway.
+        # Treat bf16 as "auto". This is safe because block names include the actual KV dtype.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
@@ -129,10 +129,9 @@ def model_fields() -> dict[str, Any]:
 
 
 def _sparse_top_k() -> int:
-    """Returns how many tokens sparse attention selects, or 0 if the model has only dense attention.
+    """Returns the top-k of the model's sparse attention, or 0 for a dense model.
 
-    For shorter sequences, sparse attention selects every token, so SGLang uses dense attention
-    instead.
+    SGLang uses dense attention for sequences that are shorter than top-k.
     """
     from sglang.srt.configs.model_config import get_dsa_index_topk, is_deepseek_dsa
     from sglang.srt.runtime_context import process_model_config
@@ -145,13 +144,11 @@ def _sparse_top_k() -> int:
 
 
 def updates() -> int:
-    """Returns how many weight-update calls SGLang has begun since this function first ran.
+    """Returns a counter that increases whenever SGLang updates the weights.
 
-    SGLang does not notify storage backends of weight updates, so its update methods are wrapped
-    with counters.
-
-    In-place updates are counted in the model runner. Wrapping the scheduler's begin and end methods
-    would have no effect, because SGLang takes references to them before it attaches a backend.
+    SGLang does not notify storage backends of updates, so the first call wraps its update methods.
+    In-place updates are counted in the model runner, because SGLang binds the scheduler's methods
+    before they can be wrapped.
     """
     from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
@@ -180,9 +177,9 @@ def _calls(owner: type, name: str) -> int:
 def lora_facts() -> list[str]:
     """Returns the ids and weight hashes of the LoRA adapters in --lora-paths.
 
-    These go into the namespace, because SGLang's page hash covers only an adapter's name and path,
-    and so would not notice retraining. An adapter that is loaded after startup needs no hash, since
-    its random id prevents sharing.
+    The hashes keep a retrained adapter from hitting its old KV, since SGLang identifies adapters
+    only by name and path. Adapters loaded after startup need no hash, because SGLang gives them
+    random ids.
     """
     from sglang.srt.runtime_context import get_lora
 
@@ -253,10 +250,10 @@ def dcp_size() -> int:
 
 @dataclass(frozen=True, slots=True)
 class PoolFacts:
-    """The properties of a host pool, other than its sizes, that determine a page's bytes."""
+    """Describes a host pool's page format, and how its pages are sharded across ranks."""
 
     formats: tuple[object, ...]  # The `repr` of these values is hashed into the block names.
-    page_tokens: int  # A page holds this many tokens, counted across all ranks.
+    page_tokens: int  # `page_tokens` is the number of tokens per page, across all ranks.
     replicated: bool  # If true, tensor-parallel ranks hold identical bytes for the same tokens.
     splits_tokens: bool  # If true, decode context parallelism splits the tokens among ranks.
     splits_layers: bool  # If true, context parallelism splits the layers among ranks.
@@ -276,16 +273,13 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     from sglang.srt.mem_cache.pool_host.page_interleave import PageInterleaveHostPool
 
     def own(kind: type, name: str, otherwise: object) -> Any:
-        """Reads an attribute of the pool, with `otherwise` as the default value.
-
-        If the pool's type is exactly `kind`, a missing attribute raises instead.
-        """
+        """Reads a pool attribute that is required in the class `kind` and optional in others."""
         return getattr(pool, name) if type(pool) is kind else getattr(pool, name, otherwise)
 
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     oldest = is_oldest(sglang_version())
-    # Since SGLang 1.0, MLA pages may also hold a draft model's heads, which differ between ranks.
+    # Since SGLang 1.0, MLA pages can differ between ranks, as they may include a draft model's KV.
     replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)

@@ -24,9 +24,9 @@ TAG_DIGITS: Final = 24
 class Pages:
     """Maps the pages of one host pool to block names and memory.
 
-    `config` is SGLang's HiCacheStorageConfig. Each page is divided by heads into `split` blocks, so
-    that engines with other tensor-parallel sizes can share them. The constructor raises
-    InvalidArgument.
+    Each page is stored as `split` blocks, each with a subset of the KV heads. This lets engines
+    with different tensor-parallel sizes share blocks. The constructor takes SGLang's
+    HiCacheStorageConfig, and raises InvalidArgument.
     """
 
     def __init__(self, name: str, pool: Any, config: Any, *, split: int) -> None:
@@ -40,7 +40,7 @@ class Pages:
                 f"SGLang's host pool {name} ({type(pool).__name__}) does not say where its pages "
                 f"are: {error}"
             ) from error
-        self._num_pieces = len(sizes) // split  # Each block consists of this many memory ranges.
+        self._num_pieces = len(sizes) // split
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
         # Context-parallel ranks hold the same MLA latents unless they split layers or tokens.
@@ -76,8 +76,8 @@ class Pages:
     def _view(self) -> npt.NDArray[np.uint8] | None:
         """Returns a `layer_first` pool as an array with the axes (page, layer, K or V, byte).
 
-        Returns None if the memory has a different layout. The view avoids asking the pool for each
-        page's memory ranges, which takes half as long as copying the pages.
+        Returns None for other layouts. The array is an optimisation: asking the pool for each
+        page's addresses would add about 50% to the copy time.
         """
         memory = getattr(self._pool, "kv_buffer", None)
         # An MLA buffer has 4 dimensions, and a buffer with separate K and V has 5.
@@ -89,7 +89,7 @@ class Pages:
         halves = memory.shape[0] if memory.ndim == 5 else 1
         view = memory.view(torch.uint8).numpy().reshape(halves, memory.shape[-4], num_pages, -1)
         view = view.transpose(2, 1, 0, 3)
-        # The view is used only if it matches the addresses that the pool itself reports.
+        # Verify the view against the pool's own addresses for the first and last page.
         for page in (0, num_pages - 1):
             ours = [(piece.ctypes.data, piece.nbytes) for layer in view[page] for piece in layer]
             reported = self._meta(torch.arange(self.page_tokens) + page * self.page_tokens)
@@ -120,10 +120,10 @@ class Pages:
 
 
 def restorable(held: npt.NDArray[np.bool_], window: int | None) -> npt.NDArray[np.bool_]:
-    """Returns an array whose item i says whether a pool can restore the first i + 1 pages.
+    """Returns, for each page, whether a cache hit can end with that page.
 
-    `held` marks the stored pages. A prefix needs its last `window` pages, or all of its pages if
-    `window` is None.
+    The `held` array marks the stored pages. A hit needs its last `window` pages to be stored, or
+    all of its pages if `window` is None.
     """
     ends = np.arange(1, len(held) + 1)
     last_gap = np.maximum.accumulate(np.where(held, 0, ends))

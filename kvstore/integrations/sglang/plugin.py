@@ -21,10 +21,10 @@ _renamed: Final = ContextVar("kvstore_renamed", default=False)
 
 
 def register() -> None:
-    """Installs the hooks. SGLang calls this in every process, even if kvstore is not used.
+    """Installs the hooks that enable kvstore with decode context parallelism.
 
-    An untested SGLang release gets no hooks, so it cannot use kvstore with decode context
-    parallelism.
+    SGLang calls this in every process, even if kvstore is not used. Only the newest tested SGLang
+    release gets the hooks.
     """
     if minor_of(sglang_version()) == SGLANG.newest:
         hook_attachment(_attach, _create)

@@ -19,25 +19,25 @@ _ACTIVATION_DTYPES: Final = (
 
 
 def neutral_by_value(values: Mapping[str, Any]) -> set[str]:
-    """Returns the arguments in SEPARATING whose current values do not affect the KV."""
+    """Returns the server arguments that can affect the KV, but are set to harmless values."""
     loader = values.get("model_loader_extra_config") or {}
     loader = json.loads(loader) if isinstance(loader, str) else loader
     neutral = {
         "model_loader_extra_config": set(loader) <= {"enable_multithread_load", "num_threads"},
         "ep_dispatch_algorithm": values.get("ep_dispatch_algorithm") in ("static", "dynamic", "lp"),
         "model_impl": str(values.get("model_impl")).lower() in ("auto", "sglang"),
-        # The load formats "bitsandbytes" and "flash_rl" quantise the weights.
+        # These two load formats change the KV, because they quantise the weights.
         "load_format": values.get("load_format") not in ("bitsandbytes", "flash_rl"),
     }
     for name in _ACTIVATION_DTYPES:
         neutral[name] = values.get(name) in ("auto", "bf16")
     for name in ("dsa_prefill_backend", "dsv4_prefill_backend"):
-        # The backend "flashmla_sparse_q8" casts queries and KV to FP8.
+        # The "flashmla_sparse_q8" backend changes the KV, because it computes attention in FP8.
         neutral[name] = values.get(name) != "flashmla_sparse_q8"
     # If this flag is unset, the draft model uses the target model's setting.
     draft = "speculative_enable_w4a4_mxfp4_megamoe"
     neutral[draft] = values.get(draft) == values.get("enable_w4a4_mxfp4_megamoe")
-    # Moving experts to the CPU changes the KV only if they load weights from `kt_weight_path`.
+    # CPU experts change the KV only if `kt_weight_path` gives them different weights.
     neutral["kt_num_gpu_experts"] = values.get("kt_weight_path") is None
     return {name for name, is_neutral in neutral.items() if is_neutral}
 
@@ -75,7 +75,7 @@ KEYED: Final = _names("""
 """)
 
 # Servers must agree on these arguments to share KV, since they may change it beyond rounding.
-# `enforce_shared_experts_fusion` lets Quark quantise a shared expert that is stored unquantised.
+# `enforce_shared_experts_fusion` is listed because it can quantise the shared expert (with Quark).
 # `enable_waterfill` is listed because it turns on `enforce_shared_experts_fusion`.
 SEPARATING: Final = _names("""
     cp_kv_layout custom_weight_loader debug_tensor_dump_input_file decrypted_config_file
@@ -220,7 +220,7 @@ _INERT: Final = _names(
     num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
     """,
     # These arguments control how weights are fetched, verified or exported.
-    # If the weights come from another process, the user must set the "weights" option.
+    # Weights from another process cannot be hashed, so the "weights" option must name them.
     """
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
     engine_info_bootstrap_port model_checksum modelexpress_config modelopt_checkpoint_save_path
@@ -236,7 +236,7 @@ _INERT: Final = _names(
 )
 
 # These arguments influence how KV is computed, but change it by rounding at most.
-# The reason given for each group comes from reading SGLang's source, not from tests.
+# These arguments were classified by reading SGLang's source, and have not been tested.
 _REASONED: Final = _names(
     # These arguments control where weights and lookup tables are kept until a layer needs them.
     """
@@ -270,7 +270,7 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # These arguments split a computation among ranks, and block names cover each rank's shard.
+    # These arguments only distribute work among ranks, and block names already identify the shard.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
@@ -289,14 +289,14 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # Attention kernels with different page formats get different block names anyway.
-    # `separating_by_model` handles Gemma with images, where the kernel does change the KV.
+    # A kernel may change the page format, but block names already include that format.
+    # For Gemma with images, the attention kernel changes the KV (see `separating_by_model`).
     """
     attention_backend decode_attention_backend device dsa_decode_backend
     prefill_attention_backend
     """,
     # These arguments select the GEMM and MoE kernels for the checkpoint's weights.
-    # Precision differences between quantised kernels are accepted, as they are between GPU types.
+    # Quantised kernels differ slightly in precision, which is tolerated like rounding error.
     """
     _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
     fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
@@ -336,7 +336,7 @@ _REASONED: Final = _names(
     # `trust_remote_code` only allows custom model code to run, and does not select that code.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
-    # The target model computes its own KV for every draft token that it accepts.
+    # Drafting does not change the target model's KV, which that model always computes itself.
     """
     _speculative_draft_quantization_explicitly_set
     _speculative_moe_runner_backend_explicitly_set speculative_accept_threshold_acc

@@ -11,8 +11,8 @@ from typing import Final
 from kvstore.integrations.releases import variable_names
 
 # Servers must agree on these variables to share KV.
-# This list has the variables that fake or perturb results, load other code, or requantise.
-# This list also has the variables that skip attention, or change the page layout or model input.
+# Some of these variables fake or perturb results, load other code, or requantise the model.
+# Some of these variables skip attention, or change the page layout or the model's input.
 # Deterministic inference is listed because KV from other servers would break its guarantee.
 SEPARATING: Final = variable_names(
     "SGLANG_",
@@ -52,7 +52,7 @@ SEPARATING: Final = variable_names(
 )
 
 # These variables only set paths, addresses, logging, limits, scheduling or equivalent kernels.
-# NVFP4 dispatch does not affect the KV, since it only changes when activations are quantised.
+# NVFP4 dispatch does not affect the KV, since it only moves a quantisation step.
 NEUTRAL: Final = variable_names(
     "SGLANG_",
     """

@@ -31,7 +31,7 @@ def _refuse(vllm_config: Any, why: str, advice: str = _WITHOUT) -> NoReturn:
 
 
 def check_causal(vllm_config: Any, kv_cache_config: Any) -> None:
-    """Raises InvalidArgument unless loading a prefix's KV is equivalent to computing it."""
+    """Raises InvalidArgument if prefix caching cannot work, as with non-causal attention."""
     model, refuse = vllm_config.model_config, functools.partial(_refuse, vllm_config)
     if model.pooler_config and not model.is_prefix_caching_supported:
         pooler = model.pooler_config
@@ -179,7 +179,7 @@ def describe(
     if dealt_among == 1 and internals.is_same_on_all_ranks(spec):
         kind, shards = "latent" if kind == "full" and each.foreign else kind, 1
     elif kind == "latent":
-        # The MLA latents may differ between ranks here, so each rank stores its own copy.
+        # vLLM does not guarantee equal MLA latents on all ranks here, so each rank saves its own.
         kind = "full"
     elif kind != "state" and shards > 1 and not internals.context_facts(vllm_config):
         shards //= _copies(spec, layers, replicas)
@@ -234,8 +234,8 @@ def _has_plain_heads(spec: Any, view: torch.Tensor) -> bool:
 def _total_heads(vllm_config: Any, spec: Any) -> int:
     """Returns the number of distinct KV heads across all tensor-parallel ranks.
 
-    vLLM's spec counts the heads of one rank, which may duplicate those of another. If the model's
-    configuration is ambiguous, all heads are treated as distinct, which is always safe.
+    If the configuration does not reveal whether heads are replicated, they are assumed to be
+    distinct. That may store duplicates, but never loads wrong KV.
     """
     models, speculation = [vllm_config.model_config], vllm_config.speculative_config
     if internals.draft_keeps_kv(vllm_config):
@@ -272,7 +272,7 @@ def _opaque_layout(vllm_config: Any, each: Layer, layer: str, view: torch.Tensor
         facts += [each.name, backend, cache_dtype(vllm_config), cache.kv_cache_layout]
         facts += [view.dtype, tuple(view.shape[1:])]
     elif each.kind == "latent" and spec.dtype.itemsize > 1:
-        # Unquantised MLA stores one vector per token with every backend.
+        # The backend is not hashed, because all backends lay out unquantised MLA in the same way.
         facts += [spec.dtype, view.shape[-1]]
     else:
         backend, cache = internals.attention_backend(vllm_config, layer), vllm_config.cache_config

@@ -30,7 +30,7 @@ _BYTES_PER_TIMEOUT: Final = 1 << 30
 class Lookups:
     """The lookup results of one request.
 
-    The `held` dict says whether each chunk is stored, and has None while the lookup is pending.
+    `held` maps each chunk to True (stored), False (missing) or None (lookup pending).
     """
 
     salt: bytes
@@ -42,8 +42,8 @@ class Lookups:
 class Chain:
     """Consecutive chunks of a prompt that are to be saved.
 
-    `rows` gives their positions in vLLM's CPU tier. `names` lists the prompt's preceding chunks
-    first, and then the chunks to save.
+    `rows` gives their positions in vLLM's CPU tier. `names` holds their names, preceded by the
+    names of earlier chunks in the prompt.
     """
 
     names: Sequence[bytes]
@@ -97,7 +97,8 @@ class Chunks:
     def name_prompt(self, salt: bytes, names: Sequence[bytes]) -> None:
         """Reports all chunks of a prompt to the store's adaptive eviction policy.
 
-        Lookups are not enough for that, since vLLM only looks up chunks that its own caches lack.
+        The store's lookups show only part of a prompt, because vLLM skips the chunks in its own
+        caches.
         """
         self._store._name_prompt(self._keys([_salted(salt, name) for name in names]))
 
@@ -152,8 +153,8 @@ class Chunks:
     ) -> None:
         """Starts a load job.
 
-        A chunk that fails to load, or that this request loads for the second time, is then marked
-        as a miss in `lookups`.
+        A chunk that fails to load becomes a miss in `lookups`. So does a chunk that the request has
+        loaded twice, which stops vLLM from evicting and reloading it forever.
         """
         job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
         keys = self._keys([_salted(lookups.salt, name) for name in names])

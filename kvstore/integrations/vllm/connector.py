@@ -84,15 +84,16 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
-        """Returns True for layer-wise transfers, whose calls a full CUDA graph would skip."""
+        """Returns True in layer-wise mode, because a full CUDA graph would skip the per-layer
+        hooks.
+        """
         return bool(extra_config.get("layerwise"))
 
     @classmethod
     def kv_cache_access(cls, kv_transfer_config: Any) -> Any:  # noqa: ARG003 - vLLM's signature
         """Declares that only the worker process accesses the KV pages.
 
-        This also holds with GPUDirect, which registers kvstore's own staging buffer instead of the
-        pages.
+        Even with GPUDirect, the NIC accesses only kvstore's staging buffer.
         """
         return internals.access_in_process()
 
@@ -100,7 +101,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         with internals.starting(VLLM):
-            # Calling this once makes a missing vLLM API fail at startup, not in a weight update.
+            # Call this API once now, so that an incompatible vLLM fails at startup.
             internals.pool_is_empty(gpu_block_pool)
         self._scheduler.block_pool = gpu_block_pool
         if self._scheduler.events:
@@ -120,12 +121,12 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         if num_external_tokens:
             tables = blocks.get_block_ids()
-            # Only the draft model's sliding window is loaded, so its earlier pages are freed.
+            # Free the draft model's pages that precede its sliding window, as they are never read.
             for table in self._scheduler.rules.draft_windows:
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # The load may still fail, so its pages are taken out of vLLM's prefix cache.
+            # Remove the pages from vLLM's prefix cache, because the load may still fail.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))
@@ -195,10 +196,10 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.load(self._get_connector_metadata().loads)
 
     def finish_forward(self) -> None:
-        """Checks the step's LoRA adapters right after the forward pass.
+        """Checks whether the forward pass ran with the expected LoRA adapters.
 
-        The V2 runner calls `start_load_kv` only after sampling, when an adapter may already have
-        been replaced.
+        With the V2 runner, checking in `start_load_kv` would be too late. That hook runs after
+        sampling, when an adapter may already have been replaced.
         """
         self._worker.adapters.check_step()
 

@@ -33,7 +33,7 @@ _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
 _BUSY_S: Final = 1.0  # An idle engine keeps stepping for at most this long to publish events.
-# A `_Run` object is limited to this many blocks, since any one of them keeps it all in memory.
+# `_Run` objects are kept small, because one tracked block keeps its whole `_Run` in memory.
 _RUN_BLOCKS: Final = 32
 
 
@@ -164,10 +164,10 @@ class HostEvents(SaveEvents):
     """Publishes events for the blocks that are stored on the engine's own host.
 
     1. The scheduler's thread queues the blocks of each load and save.
-    2. A background thread polls the nodes for their tiers, and turns changes into events.
+    2. A background thread polls the blocks' tiers, and turns changes into events.
     3. The scheduler's thread collects the events with `take`.
 
-    No events are created while earlier ones wait, so they cannot pile up in an idle engine.
+    Step 2 creates no events until step 3 has run, so they cannot pile up in an idle engine.
     """
 
     def __init__(self, vllm_config: Any, kv_cache_config: Any, link: Link) -> None:
@@ -219,7 +219,7 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        # No events are created while others await collection, so the nodes are polled again now.
+        # Wake the polling thread, which stops creating events until the queue has been emptied.
         if ready:
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
@@ -228,8 +228,7 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        Once the engine is idle, new events do not make it step again, because it may be about to
-        enter sleep mode.
+        New events never wake an idle engine, because it may be about to enter sleep mode.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -291,7 +290,7 @@ class HostEvents(SaveEvents):
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # If `take()` collected events during this poll, it has already requested a new poll.
+            # A poll that `take()` has requested in the meantime stays pending.
             self._done = asked
 
 
@@ -319,8 +318,8 @@ def _blocks_of(moved: _Moved, keys: GroupKeys) -> Iterator[Block]:
 def _events_of(changes: list[tuple[Block, int]]) -> Iterator[Any]:
     """Converts tier changes into KV events, in the order that routers expect.
 
-    A parent is stored before its child. A block that changes tiers is stored in the new tier before
-    it is removed from the old one.
+    A parent block's event comes before its child's. When a block changes tiers, BlockStored for the
+    new tier comes before BlockRemoved for the old one.
     """
     stored = defaultdict(list)
     removed = defaultdict(list)

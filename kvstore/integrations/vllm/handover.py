@@ -22,12 +22,12 @@ class Handover:
     """The prefill-to-decode handover settings in a request's `kv_transfer_params`."""
 
     announces: bool = False  # If true, this engine prefills and another engine decodes.
-    node: str = ""  # The request's blocks should be saved to this node.
-    # If true, the request has a "kvstore_node" parameter, which shows a kvstore-aware router.
+    node: str = ""  # `node` is the preferred destination of the request's blocks.
+    # If true, the router asked for a handover through kvstore by setting "kvstore_node".
     directed: bool = False
     handed: bool = False  # If true, a prefill engine has already computed the prompt.
-    awaited: int = 0  # The prefill engine has promised to store this many tokens.
-    namespace: str = ""  # The prefill engine saves its blocks in this namespace.
+    awaited: int = 0  # `awaited` is the number of tokens that the prefill engine promised to store.
+    namespace: str = ""  # `namespace` is the id of the prefill engine's namespace.
     lora: str = ""  # `lora` is the digest of the LoRA adapter that the prefill engine used.
 
 
@@ -61,12 +61,11 @@ def announcement(
 ) -> dict[str, Any] | None:
     """Returns the `kv_transfer_params` of the prefill engine's response.
 
-    If the KV will not be stored, `trouble` gives the reason. The request's token `limits` are
-    copied into the result, because routers send the result to the decode engine in place of the
-    request's original parameters.
+    The router forwards only these parameters to the decode engine, so they include the request's
+    token `limits`. If the KV will not be stored, `trouble` gives the reason.
 
-    Inside a MultiConnector (`alone=False`), another connector may transfer the KV. Only kvstore's
-    own keys are returned then, because the engine crashes if two connectors set the same key.
+    Inside a MultiConnector (`alone=False`), only the "kvstore_" fields are returned, because vLLM
+    crashes if two connectors set the same field.
     """
     own: dict[str, Any] = {"kvstore_tokens": tokens, "kvstore_namespace": namespace}
     if lora:

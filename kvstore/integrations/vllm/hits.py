@@ -40,7 +40,7 @@ class Rules:
         self._config, self._caches = vllm_config, kv_cache_config
         groups = kv_cache_config.kv_cache_groups
         self.table_tokens = [internals.block_tokens(vllm_config, group) for group in groups]
-        # The block boundaries of all groups coincide at multiples of `unit`.
+        # `unit` is the smallest token count that is a whole number of blocks in every KV group.
         self.unit = math.lcm(*self.table_tokens)
         self.step = (tails and internals.hit_tokens(kv_cache_config)) or self.unit
         self.is_plain = is_plain_attention(kv_cache_config)
@@ -56,7 +56,7 @@ class Rules:
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
         # With some layer types, decode and prefill compute different KV for the same tokens.
-        # A disabled prefix cache may mean that decode KV is unusable, so only prompts are saved.
+        # For unknown layer types, save generated tokens only if vLLM itself would cache them.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
     def pages_to_save(
@@ -64,9 +64,8 @@ class Rules:
     ) -> list[int]:
         """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
 
-        For sliding-window layers whose page layout kvstore does not know, only the blocks that
-        vLLM's own prefix cache retains are saved. Saving all such blocks would multiply the space
-        that DeepSeek-V4 needs.
+        For sliding-window layers of an unknown type, a block is saved only if vLLM's own prefix
+        cache would keep it. Otherwise DeepSeek-V4 would need several times as much space.
         """
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
@@ -116,7 +115,7 @@ def tail_spec(spec: kvstore.BlockSpec, step: int) -> kvstore.BlockSpec:
 
 
 def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Keys:
-    """Appends copies of `tail`, the key of a partial last block, until there are `length` keys."""
+    """Pads `keys` to `length` entries by repeating the partial block's key, `tail`."""
     array = np.concatenate([keys.array, tail.array.repeat(length - len(keys), axis=0)])
     return kvstore.Keys(array, keys.version, keys.namespace_id)
 
@@ -124,8 +123,8 @@ def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Ke
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
     """Starts looking up the partial blocks at which a hit could end.
 
-    KV groups may differ in block size, so each key is repeated to span `unit` tokens, a whole
-    number of blocks in every group. If the keys exceed one batch, only the last ones are looked up.
+    Each key is repeated to fill `unit` tokens, because a lookup must cover whole blocks in every KV
+    group. If there are too many keys for one batch, the earliest are dropped.
     """
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
@@ -150,7 +149,7 @@ class Hits:
         # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):
-            # The draft model never reads blocks before its sliding window, so they count as hits.
+            # Blocks before the draft model's sliding window are never read, so treat them as hits.
             if table in rules.draft_windows:
                 blocks.writers(number)[: group.first_needed(num_tokens)] = 1
             if tails is not None:
@@ -211,7 +210,7 @@ class Hits:
         return without_null_pages(spans)
 
     def shard_keys(self, chain: kvstore.Keys, computed: int, limit: int) -> npt.NDArray[np.uint8]:
-        """Returns the keys of the full blocks in the longest hit, with one key per saving rank."""
+        """Returns the keys of all ranks' shards for the full blocks of the longest hit."""
         tokens = self.in_blocks(computed=computed, limit=limit)
         # Dummy page tables are enough, because only the block positions are needed.
         numbers = [range(tokens)] * len(self._groups)

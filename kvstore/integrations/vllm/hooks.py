@@ -27,7 +27,7 @@ _log = init_logger("vllm.kvstore")
 class Watcher(Protocol):
     """A scheduler-side connector or offload tier that must be notified of weight changes."""
 
-    model_config: Any  # vLLM's ModelConfig distinguishes this engine from others in the process.
+    model_config: Any  # `model_config` identifies the engine, since a process may run several.
     weights: WeightVersion
     alone: bool  # If true, no other connector supplies KV to the engine.
 
@@ -52,7 +52,7 @@ _workers: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
 def watch_engine(scheduler: Watcher) -> None:
-    """Notifies `scheduler` of possible weight updates, new weight versions and other connectors."""
+    """Installs the hooks that notify `scheduler` of weight changes and of a MultiConnector."""
     _schedulers.add(scheduler)
     _hook(internals.CALL_WORKERS, _before_rpc)
     _hook(internals.SHARE_REQUEST, _before_shared_request)
@@ -164,7 +164,7 @@ def _weights_of(core: Any) -> list[WeightVersion]:
 
 
 def _before_shared_request(*_: Any, **__: Any) -> None:
-    """Records that a MultiConnector is in use, which a connector's configuration does not show."""
+    """Records that a MultiConnector is in use. A connector cannot see that in its own config."""
     for scheduler in _schedulers:
         scheduler.alone = False
 

@@ -51,7 +51,7 @@ def _name(module: str, name: str) -> Any:
 
 @contextlib.contextmanager
 def starting(releases: Releases) -> Iterator[None]:
-    """Guards startup code, raising InvalidArgument if vLLM is too old or lacks a name it uses."""
+    """Wraps startup code, and raises InvalidArgument if vLLM is too old or lacks a required API."""
     given = version()
     releases.check(given)
     try:
@@ -79,7 +79,7 @@ def check_scheduler() -> None:
         cache_salt="salt",
         prompt_embeds=None,
     )
-    # keys.py relies on these tags to add the LoRA digest and the media settings to block keys.
+    # Check that vLLM still tags its extra hash keys with "lora" and "mm", as keys.py expects.
     if missing := {"lora", "mm"} - {key[0] for key in block_extra_keys(request, 0, 1, 0)[0] or ()}:
         raise AttributeError(f"generate_block_hash_extra_keys has no tag {min(missing)!r}")
 
@@ -171,7 +171,7 @@ def settings_of(config: Any) -> tuple[dict[str, object], dict[str, object]]:
     """Returns the field values of a vLLM config dataclass, and the defaults that exist."""
     values, defaults = {}, {}
     for each in dataclasses.fields(config):
-        values[each.name] = getattr(config, each.name, None)  # vLLM sets some fields late or never.
+        values[each.name] = getattr(config, each.name, None)  # vLLM leaves some fields unset.
         # A default is either on the dataclass field or wrapped in a pydantic Field.
         holder: Any = each.default if hasattr(each.default, "default_factory") else each
         if callable(holder.default_factory):
@@ -197,13 +197,13 @@ def runner_v2(vllm_config: Any) -> bool:
 def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    Returns 0 if vLLM might reuse a page that a queued step still writes. Every load must then wait
-    for the queued steps (see queued_steps.py).
+    Returns 0 if vLLM may reallocate a page while a queued step is still writing to it. A result of
+    0 makes every load wait for all queued steps (see queued_steps.py).
     """
     if not _since(36):
         return 0
-    # With pipeline stages, a recurrent state may still be copied after its request has ended.
-    # With ReplaySSM, vLLM's `postprocess_sampled` copies recurrent state after the step returns.
+    # With pipeline parallelism, vLLM may write a recurrent state after its request has ended.
+    # With ReplaySSM, vLLM writes recurrent states after the step ends (in `postprocess_sampled`).
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -274,11 +274,10 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Returns whether the block that follows a hit must be stored too.
+    """Returns whether a hit is usable only if the next block is also cached.
 
-    Before 0.35, vLLM requires this for EAGLE, whose KV depends on the next token. The connector
-    must use the same rule as vLLM, because vLLM keeps recurrent states and sliding windows only at
-    positions where its own hits can end.
+    vLLM before 0.35 has this rule for EAGLE, whose KV depends on the next token. The connector
+    follows it so that its hits end where vLLM keeps recurrent states and sliding windows.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -308,7 +307,7 @@ def default_quantization(model_config: Any) -> Any:
 
 
 def attention_facts(vllm_config: Any) -> object:
-    """Returns a value that represents the options by which workers pick an attention backend."""
+    """Returns the settings that determine the attention backend, for hashing."""
     attention = vllm_config.attention_config
     return settings_of(attention)[0] if _since(34) else attention.compute_hash()
 
@@ -317,7 +316,7 @@ def attention_facts(vllm_config: Any) -> object:
 
 # This table maps vLLM's exact class names to the KV kinds whose page layout is understood.
 # Up to vLLM 0.34, the spec class alone determines the KV kind.
-# From vLLM 0.35 on, the spec defines the memory layout and a manager defines the caching rules.
+# From vLLM 0.35 on, the KV kind depends on both the spec class and the cache manager class.
 _KINDS: Final = {
     "FullAttentionSpec": "full",
     "MLAAttentionSpec": "latent",
@@ -336,17 +335,17 @@ _KINDS: Final = {
 class Layer:
     """Describes a layer's KV format. Layers with equal formats can share a KV group."""
 
-    name: str  # The name consists of vLLM's class names for this kind of KV.
+    name: str  # `name` is built from vLLM's class names, such as "FullAttentionSpec".
     kind: str | None  # `kind` is the store's KV kind, or None if the layer is unsupported.
-    spec: Any  # vLLM's KV cache spec describes the page layout.
+    spec: Any  # `spec` is vLLM's KV cache spec, which describes the page layout.
     window_tokens: int = 0
     has_snapshots: bool = False  # If true, vLLM keeps snapshots of the layer's recurrent state.
-    # If true, the pages are stored as opaque bytes, and `kind` is inferred from vLLM's manager.
+    # If true, kvstore does not know this layer type, and stores its pages as opaque bytes.
     foreign: bool = False
 
 
 def serves_any_kind() -> bool:
-    """Returns whether this vLLM exposes enough to support KV kinds that are not in `_KINDS`."""
+    """Returns whether this vLLM release has the APIs needed to cache unknown layer types."""
     return _since(36)
 
 
@@ -393,7 +392,7 @@ def is_skipped(group: Any) -> bool:
 def is_draft_window(group: Any) -> bool:
     """Returns whether the KV cache group is the sliding window of a DFlash draft model.
 
-    Such a model reads only the KV of the request's last tokens, however long the cache hit is.
+    A DFlash model attends only to the last tokens of a request.
     """
     return serves_any_kind() and issubclass(
         group.manager_cls, _name(_MANAGERS, "DFlashSlidingWindowManager")
@@ -428,7 +427,7 @@ def cache_bytes(vllm_config: Any, kv_cache_config: Any) -> int:
     if _since(36):
         page_bytes = sum(stage.bytes_per_block for stage in kv_cache_config.pipeline_stages)
         return int(page_bytes * kv_cache_config.num_blocks * parallel.tensor_parallel_size)
-    # Before vLLM 0.36, each tensor's `size` is the total KV memory of a first-stage worker.
+    # Before vLLM 0.36, only the first pipeline stage's size is known, so assume equal stages.
     of_first = max((tensor.size for tensor in kv_cache_config.kv_cache_tensors), default=0)
     return int(of_first * parallel.pipeline_parallel_size * parallel.tensor_parallel_size)
 
@@ -534,18 +533,18 @@ def hit_tokens(kv_cache_config: Any) -> int | None:
     """Returns the granularity of vLLM's hits in tokens, or None if hits must be whole blocks."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        # If a model recomputes the end of each cached prefix, vLLM only accepts whole-block hits.
+        # vLLM allows only whole-block hits for models that replay the last tokens of a prefix.
         return None
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns where in a request vLLM's own prefix cache retains sliding-window KV.
+    """Returns the token positions at which vLLM's prefix cache keeps a sliding window.
 
-    The result is (interval, token positions). A window is retained at each listed position and at
-    every multiple of the interval. An interval of None means everywhere, and 0 means only at the
-    listed positions.
+    The result is (interval, extra positions). vLLM keeps a window every `interval` tokens and at
+    each extra position. The interval is None if all windows are kept, and 0 if periodic retention
+    is off.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]
@@ -570,7 +569,7 @@ def page_tables(connector: Any, request: Any) -> tuple[list[int], ...]:
 
 
 def keeps_answers() -> bool:
-    """Returns whether this vLLM release can say which tokens a finished request's pages hold."""
+    """Returns whether this vLLM release has the API needed to save a finished request's pages."""
     return _since(36)
 
 
@@ -601,7 +600,7 @@ def encoder_has_outputs(engine_core: Any) -> bool:
 
 
 def hit_sources() -> Any:
-    """Returns vLLM's `CacheHitSource` enum. vLLM 0.31 lacks it, but never needs it either."""
+    """Returns vLLM's `CacheHitSource` enum. This is never called on vLLM 0.31, which lacks it."""
     return _name("vllm.v1.metrics.cache_hit_source", "CacheHitSource")
 
 
@@ -737,7 +736,7 @@ class Offloading:
     vllm_config: Any
     kv_cache_config: Any
     config: Any  # `config` is vLLM's `OffloadingConfig`.
-    groups: dict[int, Any]  # The KV groups are indexed by the group number in offload keys.
+    groups: dict[int, Any]  # `groups` maps the group number in an offload key to its KV group.
     rows: memoryview  # `rows` is the CPU tier's memory, with one row per chunk.
     cpu_tier: Any
 

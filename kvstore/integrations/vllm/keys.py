@@ -36,9 +36,9 @@ _MEDIA_SETTINGS: Final = (
 def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     """Returns a fingerprint of the weights and of the settings that affect the KV.
 
-    A non-empty `named` argument is hashed instead of the weight files, and a non-empty `draft_name`
-    instead of the draft model's paths. Only the scheduler may call this, because workers modify
-    their configuration when they build the model.
+    If given, the `named` argument identifies the weights in place of their files. `draft_name`
+    likewise replaces the draft model's paths. Only the scheduler may call this, because workers
+    modify their configuration.
     """
     model, load = vllm_config.model_config, vllm_config.load_config
     if load.load_format in _FROM_OTHER_PROCESSES and not named:
@@ -57,7 +57,7 @@ def weights_of(vllm_config: Any, named: str, draft_name: str = "") -> Identity:
     more += setting_facts(_logged(separating_settings(vllm_config)))
     if internals.draft_keeps_kv(vllm_config):
         speculation = vllm_config.speculative_config
-        # The draft model matters because its KV is stored together with the target model's.
+        # Hash the draft model, because its KV is stored together with the target model's.
         draft = speculation.draft_model_config
         more += [
             ("the draft's method", speculation.method),
@@ -129,7 +129,7 @@ def _config_text(model: Any, *, nested_paths: bool = True) -> str:
     """
     fields = model.hf_config.to_dict()
     text_fields = fields.get("text_config") or fields
-    # Llama 4 sets this field only in the workers, so its value is recomputed here for hashing.
+    # Llama 4 sets this field only in the workers, so the scheduler must derive it for hashing.
     if "attn_temperature_tuning" in text_fields:
         given = model.try_get_generation_config() | model.override_generation_config
         tuning = given.get("attn_temperature_tuning", model.max_model_len > 32768)
@@ -150,7 +150,7 @@ def _folder(model: Any, load: Any) -> Path:
             return Path(in_modelscope(model.model, **where))
         from huggingface_hub import snapshot_download
 
-        # vLLM downloads only some files, so `ignore_patterns` turns off the completeness check.
+        # `ignore_patterns` accepts an incomplete snapshot, since vLLM downloads only some files.
         return Path(snapshot_download(model.model, ignore_patterns="*", **where))
     except Exception as error:  # Each model hub raises its own exception types.
         raise InvalidArgument(
@@ -207,8 +207,9 @@ class RequestKeys:
     def end(self, request: Any) -> int | None:
         """Returns the position of the first token that cannot be cached, or None if all can.
 
-        Caching stops at the first media item if vLLM does not hash media, or if LoRA applies to the
-        encoder, whose cache identifies adapters only by name.
+        Caching stops at the first media item in two cases. Either vLLM has no content hash for
+        media, or LoRA applies to the encoder, whose cache may hold outputs from an older version of
+        the adapter.
         """
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:

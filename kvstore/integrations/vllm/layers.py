@@ -20,7 +20,8 @@ from kvstore.integrations.vllm.plan import Move
 class StepLayers:
     """Tracks the layer-wise transfers of the current step.
 
-    The `hooked` flag is cleared if vLLM ever computes a layer without waiting for its KV to load.
+    `hooked` becomes False if vLLM ever computes a layer without waiting for its KV. That disables
+    layer-wise loads.
     """
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 LOAD: Final = "max_load_tokens"
 OFFLOAD: Final = "max_offload_tokens"
-# A request parameter this similar to a token limit's name counts as a misspelling of that limit.
+# This is the similarity threshold for detecting misspellings of the two parameter names above.
 SLIP: Final = 0.9
 
 
@@ -36,10 +36,10 @@ class Limits:
 
 
 def read_limits(params: object) -> Limits:
-    """Parses a request's limits, treating a malformed or misspelled limit as 0.
+    """Parses a request's limits on loading and saving tokens.
 
-    The scheduler cannot reject the request, and a typo must not cause a private prompt to be
-    stored.
+    A malformed or misspelled limit becomes 0, so that a typo cannot cause a private prompt to be
+    stored. Raising an error is not an option, because the scheduler cannot reject requests.
     """
     if not isinstance(params, dict):
         return Limits()

@@ -88,7 +88,7 @@ class Link:
         memory = self._options.private
         if memory is None or not self._options.sizes_private:
             return memory
-        # vLLM's sleep mode moves the weights to host memory, so the node gets the minimum size.
+        # Keep the node small, because vLLM's sleep mode needs the host memory for the weights.
         if self._config.model_config.enable_sleep_mode:
             return replace(memory, dram=PRIVATE_BYTES_MIN)
         share = self._config.cache_config.gpu_memory_utilization or 1
@@ -193,8 +193,8 @@ class Link:
     def _capacities(self, spec: kvstore.BlockSpec) -> Capacities:
         """Returns the capacities of the store and of the engine's own cache.
 
-        The bytes per token exclude a hybrid model's state snapshots, whose number depends on the
-        traffic.
+        The token counts ignore the space for recurrent-state snapshots, because it depends on the
+        workload.
         """
         keys, of_tables = GroupKeys(spec), Counter[int]()
         of_attention = of_all = 0.0
@@ -206,8 +206,8 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # Any KV cache group can use any of vLLM's pages, so the estimate uses the largest size.
-        # Recurrent states would inflate the page size estimate, since every rank stores its own.
+        # KV groups share one pool of pages, so estimate its size from the largest group's page.
+        # Recurrent states are left out, because their per-rank copies would inflate the estimate.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         page_bytes = max(of_tables[table] for table in tables)
         return Capacities(self._store_bytes, self._num_pages * page_bytes, of_attention or of_all)
@@ -215,7 +215,7 @@ class Link:
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # A dense model's data-parallel replicas know their own index, but not the replica count.
+        # Detect data parallelism by the replica index, since dense models hide the replica count.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "
@@ -308,7 +308,7 @@ class Link:
                 store.drain()
         elif (steps := self._steps_waited + 1) < _DESCRIBE_STEPS_MAX:
             self._steps_waited = steps
-        else:  # Without the workers' reports, every request would wait forever.
+        else:  # Fail now, or every request would wait forever for the missing workers.
             raise KvstoreError(
                 f"of {self.num_workers} workers only (stage, rank) {sorted(self._workers)} have "
                 "described their KV; this executor does not pass their reports on, so use "
@@ -339,5 +339,5 @@ def _machine() -> str:
     """Returns the boot id, which identifies this host to the master even across containers."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:  # Without a boot id, only the "node" option can identify this engine's node.
+    except OSError:  # The user must then set the "node" option to identify the local node.
         return ""

@@ -111,8 +111,8 @@ class SchedulerAdapters:
 def _joined(answers: dict[tuple[int, int], bytes]) -> bytes:
     """Combines the workers' digests of a LoRA adapter. Returns b"" if any digest is empty.
 
-    Normally all workers report the same digest, which is returned as is, so the result does not
-    depend on the worker count. Digests differ when each worker loads only its own experts.
+    If all digests are equal, that digest is returned, so engines with different worker counts can
+    share KV. Otherwise, as with expert parallelism, the digests are hashed together.
     """
     digests = [digest for _, digest in sorted(answers.items())]
     if not all(digests):

@@ -36,7 +36,7 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-# A recently written file can change again without getting new timestamps.
+# File timestamps are coarse, so they are trusted only after staying unchanged for this long.
 _SETTLED_NS: Final = 2_000_000_000
 # These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
 _SETTINGS: Final = (
@@ -52,7 +52,7 @@ class Load:
     """Identifies one load of a LoRA adapter. An empty digest means that its content is unknown."""
 
     digest: bytes = b""
-    number: int = 0  # Each load by vLLM gets a unique number, starting at 1.
+    number: int = 0  # `number` is the sequence number of this adapter load, starting at 1.
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # An adapter may be reloaded every step, so SHA-256 is skipped if a fast checksum matches.
+        # Reuse the last SHA-256 if a fast checksum is unchanged, since vLLM may reload every step.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -134,7 +134,7 @@ def _pieces_of(adapter: Any, config: Any) -> Iterator[Any]:
         for name in ("lora_a", "lora_b"):
             if (tensor := getattr(weights, name)) is None:
                 continue
-            # A tensor outside pinned memory may be mapped from a changing file, so it is cloned.
+            # Clone unpinned tensors, which may be memory-mapped from a file that changes later.
             if not tensor.is_pinned():
                 setattr(weights, name, tensor := tensor.clone())
             yield repr((module, name, weights.scaling, tensor.dtype, tensor.shape)).encode()
@@ -149,10 +149,10 @@ def _hash(state: Any, pieces: list[Any]) -> bytes:
 
 @dataclass(slots=True)
 class _Seen:
-    """The latest load of one LoRA adapter, and the requests that were given its digest."""
+    """The current version of one LoRA adapter, and the requests that use it."""
 
     load: Load
-    # This dict maps each request's number to the `Load.number` of the adapter it was keyed with.
+    # `tickets` maps each request number to the adapter load from which it got its digest.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
@@ -167,7 +167,7 @@ class WorkerAdapters:
         self._seen: dict[LoraName, _Seen] = {}
         # These `LoRARequest`s, keyed by request number, are waiting for their adapter's digest.
         self._unanswered: dict[int, Any] = {}
-        # These `LoRARequest`s, keyed by request number, have an adapter digest that is still valid.
+        # `_answered` holds the `LoRARequest`s whose adapter is hashed and has not changed since.
         self._answered: dict[int, Any] = {}
         self._unchecked: set[tuple[int, LoraName]] = set()
         self._report = LoraReport()
@@ -204,7 +204,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # With pipeline parallelism, a request saves KV only if its LoRA adapter is already loaded.
+        # Do not save if the adapter is not loaded yet, as pipeline stages may load different files.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -250,10 +250,11 @@ class WorkerAdapters:
             self._observe(name, _load_of(self._resident(lora_id)))
 
     def _observe(self, name: LoraName, load: Load) -> _Seen:
-        """Records a LoRA adapter's digest. If it changed, the adapter's requests become outdated.
+        """Records a LoRA adapter's digest. If it has changed, stops caching for the adapter's
+        requests.
 
-        This includes requests that do not run in this step, because they may later reuse this
-        step's KV through vLLM's prefix cache.
+        Even waiting requests are affected, because they could pick up the new version's KV from
+        vLLM's prefix cache.
         """
         seen = self._seen.setdefault(name, _Seen(load))
         if load.digest != seen.load.digest:
@@ -284,7 +285,7 @@ class WorkerAdapters:
         if ticket not in self._answered:
             return False
         seen = self._seen[lora_name(self._answered[ticket])]
-        # Another pipeline stage may have read different files, so any adapter reload stops saves.
+        # Stop saving after an adapter reload, since pipeline stages may hold different versions.
         return get_pp_group().world_size == 1 or seen.tickets[ticket] == seen.load.number
 
     def take_report(self) -> LoraReport:

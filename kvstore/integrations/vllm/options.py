@@ -170,7 +170,7 @@ def _own_node(node: str) -> str:
 def _can_move_layers(vllm_config: Any) -> bool:
     if vllm_config.speculative_config is not None:
         raise InvalidArgument('"layerwise" does not work with speculative decoding; leave it out')
-    # With microbatches, a layer would be saved when only half of the batch is computed.
+    # With microbatches, a layer's save would start before the whole batch has been computed.
     if vllm_config.parallel_config.use_ubatching:
         raise InvalidArgument('"layerwise" does not work with microbatches; leave it out')
     return True

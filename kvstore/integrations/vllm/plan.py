@@ -32,7 +32,7 @@ class LoraPlan:
 
     # The workers must hash the adapters of these new `LoRARequest`s, keyed by request number.
     asked: dict[int, Any] = field(default_factory=dict)
-    # This step runs with these adapters, each given by its vLLM id and its name.
+    # `used` holds the (vLLM id, name) of each LoRA adapter in this step.
     used: set[tuple[int, LoraName]] = field(default_factory=set)
     ended: list[int] = field(default_factory=list)
 
@@ -41,7 +41,7 @@ class LoraPlan:
 class LoraReport:
     """The LoRA part of the workers' report to the scheduler.
 
-    Each entry of `digests` is (request ticket, (stage, rank), adapter digest).
+    Each entry of `digests` is (request number, (stage, rank), adapter digest).
     """
 
     digests: list[tuple[int, tuple[int, int], bytes]] = field(default_factory=list)
@@ -70,7 +70,7 @@ class Setup:
     address: str
     spec: kvstore.GroupSpec
     first_groups: list[int]  # The list holds the index of each pipeline stage's first KV group.
-    # The engine also loads KV that was saved with these other pipeline-parallel layouts.
+    # `other_splits` lists the other pipeline-parallel layouts whose KV this engine can load.
     other_splits: list[tuple[kvstore.GroupSpec, list[HeldGroup]]] = field(default_factory=list)
 
 
@@ -81,11 +81,11 @@ class Move:
     request: str
     keys: kvstore.Keys
     spans: list[kvstore.Span]
-    node: str = ""  # A save tries this node first.
-    lora_ticket: int = 0  # This number identifies a LoRA request, and is 0 for other requests.
+    node: str = ""  # `node` is the preferred destination of a save.
+    lora_ticket: int = 0  # `lora_ticket` is the request's number, or 0 if it uses no LoRA adapter.
     # These parts of a load were saved by engines with other pipeline-parallel layouts.
     others: Sequence[SplitLoad] = ()
-    tokens: int = 0  # The transfer ends at this token, which may be inside a block (see hits.py).
+    tokens: int = 0  # `tokens` is the transfer's end position, which may be inside a block.
 
     def all_spans(self) -> list[kvstore.Span]:
         """Returns the transfer's block ranges, including those from other pipeline layouts."""
@@ -102,7 +102,7 @@ class Plan(KVConnectorMetadata):
 
     describe: bool = False  # If true, the workers must report their KV groups to the scheduler.
     setup: Setup | None = None
-    # If true, the step computes nothing, and no pipeline stage or data-parallel rank awaits it.
+    # If true, the worker may block briefly, since no computation is waiting for this step.
     idle: bool = False
     # These pages are about to be overwritten, so transfers that use them must finish first.
     fresh: list[int] = field(default_factory=list)
@@ -112,8 +112,8 @@ class Plan(KVConnectorMetadata):
     lora: LoraPlan | None = None  # This field is None if the engine has LoRA disabled.
     hands_over: bool = False  # If true, this engine has prefilled a request for a decode engine.
     computes: bool = False
-    # vLLM zeroes these pages or copies into them during this step.
-    # The page list is None if another connector is in use, since it could write to any page.
+    # `prepared` lists the pages that vLLM zeroes or overwrites with a copy in this step.
+    # `prepared` is None if there is a second connector, which could write to any page.
     prepared: list[int] | None = None
 
 

@@ -21,7 +21,7 @@ def register() -> None:
 def _register_once() -> None:
     try:
         internals.register_connector("KvstoreConnector", "kvstore.integrations.vllm")
-    # No error may escape, because this vLLM process might not use the connector at all.
+    # Only log the error, so that the plugin cannot break a vLLM that does not use kvstore.
     except Exception as error:
         logging.getLogger("vllm.kvstore").warning(
             "KvstoreConnector could not be registered (%r); to use it, add "

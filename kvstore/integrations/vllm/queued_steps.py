@@ -21,9 +21,10 @@ from collections.abc import Collection
 
 
 class QueuedSteps:
-    """Tracks the pages that steps queued on the GPU may still zero or copy into.
+    """Tracks which pages may still be overwritten by the steps in the GPU's queue.
 
-    `depth` is the maximum number of steps in flight, or 0 if every load must wait for them.
+    `depth` is the maximum number of steps in flight. A depth of 0 makes every load wait for the
+    queue.
     """
 
     def __init__(self, depth: int) -> None:
@@ -34,8 +35,8 @@ class QueuedSteps:
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
         """Records a step and the pages that it initialises.
 
-        If a step computes no tokens, vLLM does not wait for its page writes to finish. Its pages
-        are therefore tracked as part of the next step.
+        A step with no tokens is merged into the next step, because vLLM moves on without waiting
+        for its page writes.
         """
         if self._last_computes:
             self._prepared.append(set())

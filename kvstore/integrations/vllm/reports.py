@@ -110,7 +110,7 @@ class Metrics(KVConnectorPromMetrics):
             )
             for name, meaning in _OF_PINS.items()
         ]
-        # For each engine, this dict holds the info series that are currently set to 1.
+        # `_info_series` holds each engine's active Prometheus series for the info metrics.
         self._info_series: dict[int, list[Any]] = {}
         self._counters = {}
         for name, meaning in _COUNTS.items():
@@ -156,7 +156,7 @@ class Metrics(KVConnectorPromMetrics):
                 continue
             gauge.labels(*values).set(0)
             # Old Prometheus series are removed, since every weight update creates a new one.
-            # With Ray or several API servers, a series cannot be removed and stays at 0.
+            # With Ray or several API servers, Prometheus series cannot be removed, only set to 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)
         self._info_series[engine] = series

@@ -48,11 +48,11 @@ _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
 
 class _State(enum.Enum):
-    """A request's state. It starts as AWAITING or MATCHING, and is STARTING after a preemption."""
+    """A request's state in the connector. A preempted request goes back to STARTING."""
 
     AWAITING = enum.auto()  # The request polls for blocks that a prefill engine has announced.
     MATCHING = enum.auto()  # The request waits for its LoRA digest or its prefix match.
-    STARTING = enum.auto()  # vLLM has been offered the hit, but no step has run the request.
+    STARTING = enum.auto()  # The prefix match is done, and the request waits for its first step.
     RUNNING = enum.auto()  # The request is being computed, and its full blocks are saved.
 
 
@@ -72,23 +72,23 @@ class _Tracked:
     pending: hits.PendingHits | None = None
     match: hits.Hits | None = None
     counted: bool = False  # If true, the store's hit statistics already include this request.
-    # If true, the prompt's cached, loaded and computed token counts were sent to the store.
+    # If true, this request's token counts have been sent to the store's statistics.
     reported: bool = False
-    # The request's first successful prefix match found this many tokens on an SSD.
+    # `on_disk` is the number of matched tokens that were on SSD at the first lookup.
     on_disk: int = 0
     asked_s: float = 0.0
     asked_at: int = 0  # `asked_at` is the request's preemption count when its match began.
     loaded_at: int = -1  # `loaded_at` is the request's preemption count when its last load began.
-    # If true, the prefix match became too old and is being repeated, which happens only once.
+    # If true, a stale prefix match is being repeated. The flag prevents endless retries.
     renewed: bool = False
-    local: int = 0  # vLLM found this many tokens in its own prefix cache.
-    loaded: int = 0  # The last load ended at this token.
-    # The last load wrote these pages of the primary KV group; a failed load empties the list.
+    local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
+    loaded: int = 0  # `loaded` is the token position at which the last load ended.
+    # `loading` lists the last load's pages, so that failures can be counted in the statistics.
     loading: Sequence[int] = ()
-    saved: int = 0  # This many leading tokens are stored or are being saved.
-    # This token position has the last recurrent-state snapshot that a hit on the prompt can use.
+    saved: int = 0  # `saved` is the length of the prefix that is stored or being saved.
+    # `snapshot` is the position of the last saved recurrent state within the prompt.
     snapshot: int = 0
-    last_state: int = 0  # The request last saved its recurrent state at this token position.
+    last_state: int = 0  # `last_state` is the position of the most recently saved recurrent state.
     # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
     outdated: bool = False
 
@@ -114,7 +114,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # This is 1 if the draft model needs the block after a hit to be stored too, and else 0.
+        # `_lookahead` is the number of extra blocks (0 or 1) that a draft model needs after a hit.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -147,9 +147,9 @@ class Scheduler:
         # Each entry is (request, block tables, end token) of a finished request with unsaved KV.
         self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []
         self._loads: list[Move] = []
-        # The step being scheduled writes recurrent-state checkpoints into these pages.
+        # `_checkpoints` holds the pages that receive recurrent-state checkpoints in this step.
         self._checkpoints: dict[int, tuple[str, int]] = {}
-        # The step being scheduled copies other pages into these pages.
+        # `_copied` holds the destination pages of vLLM's page copies in this step.
         self._copied: set[int] = set()
         self._hands_over = False
         self._save_numbers = itertools.count()
@@ -224,7 +224,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # vLLM looks up a request again after a load only if it was preempted or the load failed.
+        # If vLLM asks again after a load, and there was no preemption, the load must have failed.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -243,7 +243,7 @@ class Scheduler:
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
     def _trust_empty_cache(self) -> None:
-        """Clears the stale-KV flags for old weights and adapters once vLLM's own cache is empty."""
+        """Resets the stale-KV flags once vLLM's prefix cache is empty, since no old KV remains."""
         in_doubt = self._cache_outdated or self._adapters.has_cached()
         if in_doubt and internals.pool_is_empty(self.block_pool):
             self._cache_outdated = False
@@ -252,12 +252,15 @@ class Scheduler:
     def _loadable_tokens(
         self, tracked: _Tracked, match: hits.Hits, request: Any, num_computed: int
     ) -> int:
-        """Returns the length of the longest stored prefix from which vLLM can resume, or 0."""
-        # If the whole prompt is loaded, vLLM recomputes its last token, which is not always safe.
-        # Recomputing the last token would apply it twice to a recurrent state.
-        # A sliding window may have dropped KV that recomputing the last token needs.
-        # A step with a synchronous load needs at least one token to compute.
-        # A draft model's KV for the last prompt token depends on the token that was sampled next.
+        """Returns the length of the longest stored prefix from which vLLM can resume, or 0.
+
+        The hit must exclude the prompt's last token in these cases:
+
+        - With recurrent state, vLLM would apply that token twice.
+        - With a sliding window, the KV needed to recompute it may be gone.
+        - With synchronous loads, the step needs a token to compute.
+        - With a draft model, that token's KV depends on the next sampled token.
+        """
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
         # If decode and prefill compute different KV, only the prompt's tokens may be loaded.
@@ -273,9 +276,10 @@ class Scheduler:
         return tokens
 
     def _distrusts_hits(self, tracked: _Tracked) -> bool:
-        """Returns whether KV from outside the store may come from other weights or LoRA versions.
+        """Returns whether a hit in vLLM's cache or in another connector may hold stale KV.
 
-        Other connectors do not track weight versions, and identify an adapter by its name at best.
+        KV is stale if the weights or the LoRA adapter have changed since it was computed. Other
+        connectors do not detect such changes.
         """
         if self.weights.named and not self.alone:
             return True
@@ -372,7 +376,7 @@ class Scheduler:
             )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
-        # The decode engine gives up only after a lookup that began past the deadline has missed.
+        # Compare the lookup's start time, so that one final lookup runs after the deadline.
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
@@ -393,8 +397,8 @@ class Scheduler:
     def _hit_most(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens.
 
-        A hit excludes the prompt's last token, or its last block if the draft model needs the block
-        after the hit.
+        The prompt's last token is always computed. With a draft model that looks one block ahead, a
+        whole block is computed.
         """
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
@@ -437,7 +441,7 @@ class Scheduler:
             tracked.match.blocks,
         )
         tracked.loading = blocks._counted_pages(tracked.loaded, of_groups, tracked.local)
-        # If the hit ends inside a block, all full blocks before it are already stored.
+        # The full blocks of this hit came from the store, so they need not be saved again.
         if tracked.loaded % self._unit:
             tracked.saved = max(tracked.saved, tracked.loaded // self._unit * self._unit)
         if tracked.adapter is not None:
@@ -454,8 +458,8 @@ class Scheduler:
     def disk_tokens(self, request: Any, num_tokens: int) -> int:
         """Returns how many of the loaded tokens were on an SSD.
 
-        Blocks move to SSD starting from the end of a prefix. A load also covers the end of the
-        prefix, so the overlap is the smaller of the two token counts.
+        The store demotes a prefix's last blocks first, so the tokens on SSD are assumed to be the
+        last ones of the load.
         """
         return min(num_tokens, self._tracked[request.request_id].on_disk)
 
@@ -489,11 +493,10 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the token position up to which a finished request must still be saved, or 0.
+        """Returns the end position of a finished request's final save, or 0 if none is needed.
 
-        The position is the request's last block boundary. What remains to save is either the
-        recurrent state there, or a block that could not be hashed earlier because its last token
-        was unknown.
+        A final save stores the recurrent state at the last block boundary. It also stores the last
+        full block, if that block's tokens were not known in time to hash it.
         """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
@@ -583,7 +586,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # Releasing the LoRA adapter is safe, as workers keep its digest until the next step.
+            # The final save still works, since workers keep the LoRA digest until the next step.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -593,7 +596,7 @@ class Scheduler:
         """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # Partial-block hits and other connectors' hits only show up now, and may hold stale KV.
+        # vLLM may have found more cached tokens since the lookup, so check again for stale KV.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -637,8 +640,8 @@ class Scheduler:
         The step computes the request's tokens [first, end).
         """
         name, unit = tracked.request.request_id, self._unit
-        # Tokens that vLLM recomputes must be missing from the store, so they are saved again.
-        # The `+ 1` exempts the last token of a fully loaded prompt, which is always recomputed.
+        # If vLLM recomputes saved tokens, assume that the store has lost them and save them again.
+        # The `+ 1` ignores a prompt's last token, which vLLM recomputes even after a full hit.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
@@ -655,12 +658,12 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # If vLLM's prefix cache had the longer hit, that hit's recurrent state is saved too.
+            # If vLLM's own cache hit is longer than the store's, save that hit's recurrent state.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
                 block = (tokens - 1) // size
-                # A page that the request has freed may already belong to another request.
+                # Save only pages that the request still owns, since freed pages may be reused.
                 own = pages[block : block + 1] == [page] or page in self._copied
                 own |= self._checkpoints.get(page) == (name, tokens - first)
                 if not (own and page and self._is_snapshot(tracked, tokens, keyed)):
@@ -698,11 +701,12 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """Returns the attention blocks to save along with a mid-block recurrent-state snapshot.
+        """Returns the attention blocks to save when a recurrent-state snapshot falls inside a
+        block.
 
-        The snapshot is at position `tokens`. Later steps may append to the last page during the
-        save. That is safe because the earlier tokens do not change, and the store checksums the
-        bytes that it actually read.
+        Later steps may append tokens to the last page while it is being saved. That is safe,
+        because a hit uses only the tokens before the snapshot, and the checksum is computed from
+        the copied bytes.
         """
         spans: list[kvstore.Span] = []
         for number, (table, group) in enumerate(self._link.groups):
@@ -717,8 +721,8 @@ class Scheduler:
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
         """Returns whether to save the recurrent state at position `tokens`.
 
-        The state must be final after this step, and a hit must be able to end there. The `keyed`
-        argument is the number of tokens whose blocks have been hashed.
+        A state is saved only if it is final and lies at a valid hit length. The `keyed` argument is
+        the number of tokens that have block keys.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
@@ -771,7 +775,7 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # With a second connector such as NIXL, the router decides if kvstore hands over the KV.
+        # If there is another connector such as NIXL, hand over KV only when the router asks.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
@@ -800,7 +804,7 @@ class Scheduler:
         if store is None or not (requests or pages):
             return
         for name, tracked in self._tracked.items():
-            # A request that was preempted after its load no longer owns the loaded pages.
+            # Skip a request that was preempted after its load, since it no longer owns the pages.
             if tracked.loaded_at != tracked.request.num_preemptions:
                 continue
             failed = (
@@ -827,7 +831,9 @@ class Scheduler:
             tracked.pending = tracked.match = None
 
     def _extend_keys(self, tracked: _Tracked, tokens: int) -> int:
-        """Tries to extend the request's keys to `tokens`, and returns how many tokens have keys."""
+        """Computes missing block keys up to position `tokens`. Returns the number of tokens
+        covered.
+        """
         assert self._link.store is not None
         assert tracked.keys is not None
         size = self._link.store.spec.block_tokens

@@ -21,11 +21,11 @@ class Settings:
     The fields in `inert`, `tested` and `reasoned` change the KV by rounding at most.
     """
 
-    # These fields are handled elsewhere: block keys reflect them, or the connector rejects them.
+    # These settings are either part of the block keys already, or rejected by the connector.
     # Fields that hold a nested config class are listed here too.
     keyed: str
     inert: str  # No code that computes KV reads these fields.
-    # For these fields, a test saves KV with the field set and loads it with the field unset.
+    # A test verifies that each of these settings leaves the KV unchanged.
     tested: str = ""
     # These fields cannot be tested on a CPU, so a comment explains why each is harmless.
     reasoned: str = ""
@@ -64,7 +64,7 @@ SETTINGS: Final = {
         "sleep_mode_offload_cudagraph sleep_preserve_parameter_names spec_target_max_model_len "
         "tokenizer tokenizer_mode tokenizer_revision use_fp64_gumbel "
         "word_embeddings_untied_by_checkpoint",
-        # `max_model_len` and `generation_config` affect only LongRoPE and Llama 4 (see keys.py).
+        # keys.py hashes `max_model_len` and `generation_config` when they affect the model's KV.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
         # CUDA graphs replay the same kernels, and cascade attention only splits a softmax in two.
@@ -83,7 +83,8 @@ SETTINGS: Final = {
         "prefix_caching_hash_algo simple_cpu_offload_num_blocks skip_page_size_padded "
         "user_specified_block_size user_specified_mamba_block_size",
         tested="enable_prefix_caching prefix_match_unit",
-        # Fast prefill skips tokens only in layers without KV, and vLLM refuses it with EAGLE.
+        # Fast prefill is harmless, because it skips work only in layers that write no KV.
+        # Fast prefill cannot affect EAGLE's KV, because vLLM rejects that combination.
         reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
@@ -101,9 +102,9 @@ SETTINGS: Final = {
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # These settings only change precision in ways that already differ between GPU types.
+            # These settings cause only small precision differences, like those between GPU types.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # This flag quantises queries, as other backends do anyway when the KV is quantised.
+            # Quantising queries is tolerated, because other backends do it too with quantised KV.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",
@@ -130,7 +131,7 @@ SETTINGS: Final = {
         reasoned=(
             # These settings pick the encoder's kernel, sharding and normalisation device.
             "mm_device_do_normalize mm_encoder_attn_backend mm_encoder_tp_mode "
-            # An encoder-only engine keeps no KV.
+            # This flag is harmless, because an encoder-only engine has no KV.
             "mm_encoder_only"
         ),
     ),
@@ -167,7 +168,7 @@ def separating_settings(vllm_config: Any) -> list[str]:
     if internals.draft_keeps_kv(vllm_config):
         models["draft_model_impl"] = vllm_config.speculative_config.draft_model_config
     for name, model in models.items():
-        # A different model implementation may order the elements of K differently.
+        # Hash the model implementation, because it may change the element order of the K tensor.
         if code := internals.other_implementation(model):
             found.append(f"ModelConfig.{name}={code}")
     return found

@@ -91,13 +91,13 @@ class KvstoreTier(_Base):
                 config, caches, offloading.config, self._options, self.block_size_bytes
             )
             self._block_pool, self.model_config = block_pool, config.model_config
-            # Calling this once makes a missing vLLM API fail at startup, not in a weight update.
+            # Call this check once now, so that an incompatible vLLM fails at startup.
             self._caches_are_empty()
             watch_engine(self)
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # LRU is used, since adaptive eviction would not keep a prompt's KV groups together.
+        # Use LRU, because adaptive eviction would evict a prompt's KV groups separately.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -122,7 +122,9 @@ class KvstoreTier(_Base):
         return self._opened
 
     def on_match(self, request: Any) -> None:
-        """Tracks a request just before vLLM looks up its prefix, also after a preemption."""
+        """Tracks a request. Runs before each of vLLM's prefix lookups, including after a
+        preemption.
+        """
         if self._caches_outdated and self._caches_are_empty():
             self._caches_outdated = False
         if request.mm_features and self.weights.encoder_outdated:
@@ -174,23 +176,23 @@ class KvstoreTier(_Base):
     # ---- lookup and load
 
     def on_new_request(self, req_context: Any) -> Any:
-        """Asks vLLM to save all of a request's chunks here, even those already in its CPU tier.
+        """Asks vLLM to offload all of a request's chunks, not just the newly computed ones.
 
-        The store may have evicted such chunks. This is cheap, because chunks that the store still
-        holds are not transferred again.
+        This restores chunks that the store has evicted. It costs little, because chunks that are
+        still stored are not transferred again.
         """
         return _vllm.RequestContext(policy=_vllm.OffloadPolicy.REQUEST_LEVEL)
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        # An untracked request comes from a peer engine whose weights may differ, so it misses.
+        # Report a miss for requests from peer engines, because their weights may be different.
         if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # A preempted request's misses are forgotten, because it may have saved those chunks by now.
+        # Discard a preempted request's lookup results, because it may have saved more chunks.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -211,9 +213,10 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            self._distrust_caches()  # The request's stale chunks are now in vLLM's CPU tier.
+            # vLLM has already copied this request's stale KV into its CPU tier.
+            self._distrust_caches()
             self._warnings.say("outdated", self._why_outdated())
-        # A malformed `max_offload_tokens` must prevent saving, but vLLM itself ignores it.
+        # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.
         elif read_limits(tracked.request.kv_transfer_params).save_end(1):
             self._chunks.save(job.job_id, tracked.lookups.salt, self._chains(job, tracked.request))
             return

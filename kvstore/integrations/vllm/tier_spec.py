@@ -111,6 +111,6 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
         *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
         internals.environment("VLLM_PP_LAYER_PARTITION"),
         media_settings(vllm_config),
-        # Hash settings are included so that engines with different hashes log different namespaces.
+        # Different hash settings prevent sharing, so make that visible in the logged namespace.
         *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),
     ]

@@ -36,11 +36,11 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# With these values, a variable in SEPARATING only selects a kernel and does not affect the KV.
+# These variables can affect the KV, but the values listed here only select a kernel.
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
 # These variables only set build options, paths, addresses, logging, limits or equivalent kernels.
-# NVFP4 dispatch does not affect the KV, since it only changes when activations are quantised.
+# NVFP4 dispatch does not affect the KV, since it only moves a quantisation step.
 NEUTRAL: Final = variable_names(
     "VLLM_",
     """

@@ -50,7 +50,10 @@ class WeightVersion:
         self.encoder_outdated = False
 
     def forget(self, why: str) -> None:
-        """Switches to a random salt after a possible weight change, unless weights are fixed."""
+        """Switches to a random key salt, so that KV from the previous weights no longer hits.
+
+        Does nothing if the "fixed_weights" option is set.
+        """
         if self._fixed:
             return
         if self._run and (self.named or not self.salt):

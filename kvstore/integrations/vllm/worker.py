@@ -34,7 +34,7 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-# A step with nothing to compute waits only this long for a load, so as not to delay new requests.
+# An idle step waits only briefly for a load, so that new requests are not delayed.
 _IDLE_WAIT_S: Final = 0.005
 
 
@@ -53,10 +53,10 @@ class Worker:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
             # vLLM's CPU attention uses AMX without requesting permission from Linux.
-            # AMX is enabled here, or a hit that skips prefill could crash attention with SIGILL.
+            # Enable AMX now, or attention could crash with SIGILL when a cache hit skips prefill.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
-        # The layers are listed now, before vLLM adds those that share another layer's KV.
+        # List the layers now, because vLLM later adds KV-sharing layers that have no KV to save.
         self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
@@ -70,7 +70,7 @@ class Worker:
         # `_pins` holds the page-locking totals that were last reported to the metrics.
         self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
-        # Each entry loads KV that was saved with one other pipeline-parallel layout.
+        # `_others` holds a store client and a cache for each additional pipeline-parallel layout.
         # `_cache.fence()` and `_cache.drain()` also cover the loads of the caches in `_others`.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
@@ -80,7 +80,7 @@ class Worker:
         self._failed_pages: set[int] = set()
         # The KV that this step computes for these requests may be wrong, so it is not saved.
         self._spoiled: set[str] = set()
-        # `_handled` is the exception, if any, that the caller was handling when the step began.
+        # `_handled` is the exception active at the step's start, so `save` can detect a new one.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
@@ -89,7 +89,7 @@ class Worker:
         self.layers = StepLayers()
         self.adapters = WorkerAdapters()
         self._loading: list[Move] = []  # These loads run layer by layer in the current step.
-        # Each layer-wise save of this step maps to the error that kept it from starting, or None.
+        # `_saving` maps each layer-wise save to its startup error, or to None if it started.
         self._saving: dict[int, Exception | None] | None = None
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
@@ -255,7 +255,7 @@ class Worker:
         """
         self._end_layer_loads()
         refused = set()
-        # vLLM also calls this method after the step has raised, when the KV must not be saved.
+        # If the forward pass raised an exception, its KV may be incomplete and must not be saved.
         if sys.exc_info()[1] is not self._handled:
             self._spoiled |= {move.request for move in saves.values()}
         else:
@@ -278,7 +278,8 @@ class Worker:
                 self._stats.add("blocks_to_save", blocks)
             except Exception as error:  # A failed save only causes a cache miss later.
                 self._give_up("save", move, error)
-                self.fence(move.pages())  # Some of the save's KV groups may already be in flight.
+                # Wait for any parts of the failed save that have already started.
+                self.fence(move.pages())
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
@@ -296,7 +297,7 @@ class Worker:
         if self._cache is None:
             return
         drained = self._cache.drain()
-        if not (drained.loaded or drained.saved):  # No transfer ends in most decode steps.
+        if not (drained.loaded or drained.saved):  # Most decode steps have no finished transfers.
             return
         self._loaded |= {str(name) for name in drained.loaded}
         self._failed_loads |= {str(name) for name in drained.failed_loads}
@@ -326,7 +327,7 @@ class Worker:
         """Returns the requests whose asynchronous load has finished, and the subset that failed."""
         if self._idle and self._cache is not None:
             self._cache.wait_for_load(_IDLE_WAIT_S)
-        # Only a step's first call may block, since vLLM also polls this method between steps.
+        # Wait at most once per step, so that vLLM's polls between steps never block.
         self._idle = False
         self._drain()
         loaded, self._loaded = self._loaded, set()
