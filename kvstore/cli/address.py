@@ -31,7 +31,7 @@ def _needed(what: str) -> Any:
 def optional(what: str, without: str) -> Any:
     """Builds the --connect option for a command that ignores KVSTORE_ADDRESS.
 
-    The `what` argument is the help text. The `without` argument is shown as the option's default.
+    The arguments are the option's help text, and the default value to show in --help.
     """
     text = f"{what} {VARIABLE} is not read."
     return typer.Option("--connect", metavar="ADDRESS", help=text, show_default=without)
@@ -53,26 +53,25 @@ AsMaster = Annotated[
 def given_address(connect: str | None, other: str | None) -> str | None:
     """Returns the address given on the command line, or None.
 
-    The `other` argument is the positional address or the value of --master. Raises InvalidArgument
-    if the address is empty, or if --connect gives a different one.
+    The address comes from --connect, or from an older syntax (`other`). Raises InvalidArgument if
+    it is empty, or if two different addresses are given.
     """
     if connect is not None and other is not None and connect != other:
         raise InvalidArgument(
             f"two addresses are given, {show(other)} and --connect {show(connect)}; give one"
         )
     given = other if connect is None else connect
-    # An empty address, such as a script's unset variable, must not select the default cluster.
+    # Reject an empty address, or an unset shell variable would select the default cluster.
     if given is not None and not given.strip():
         raise InvalidArgument("the address is empty; give HOST:PORT, or leave it out")
     return given
 
 
 def store_address(connect: str | None, other: str | None = None, *, changes: bool = False) -> str:
-    """Returns the address to connect to. The command line takes precedence over KVSTORE_ADDRESS,
-    and the default is the master on this host.
+    """Returns the address from the command line, or else KVSTORE_ADDRESS, or else the local master.
 
-    Commands that modify the cluster pass `changes=True`, which prints a note if the address came
-    from the environment. Raises InvalidArgument.
+    A command that modifies the cluster passes `changes=True`. The user is then told if
+    KVSTORE_ADDRESS selected the cluster. Raises InvalidArgument.
     """
     if (given := given_address(connect, other)) is not None:
         return given

@@ -53,7 +53,7 @@ SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=BLOCK_BYTES)
 PROBE_BYTES: Final = 4096
 PROBE_SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
-# The doctor, like kvstore's Prometheus alert, warns above this many drive writes per day (DWPD).
+# The doctor and the Prometheus alert both warn above this many SSD drive writes per day.
 DRIVE_WRITES_MAX: Final = 3
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")
@@ -97,7 +97,7 @@ def _guarded(about: str, check: Callable[[], Iterable[Finding]]) -> Iterator[Fin
 
 
 def store_health(node: NodeAddress) -> Iterator[Finding]:
-    """Yields the health problems of the store at --connect, the same that `kvstore stat` shows."""
+    """Yields a finding for each of the store's health problems."""
     problems = health_at(node.address, node.token).problems
     if not problems:
         yield Finding("health", "ok", "healthy, by what its daemons and clients report")
@@ -131,7 +131,7 @@ def engines() -> Iterator[Finding]:
         try:
             releases.check(version)
         except InvalidArgument as error:
-            # An unsupported engine version is not an error, as it may never be used with kvstore.
+            # An unsupported engine is not an error, because the user may not run it with kvstore.
             yield Finding(releases.adapter, "note", f"{about} is refused", f"{error}.")
             continue
         if untested := releases.warning(version):
@@ -279,9 +279,7 @@ def free_port(port: int, of: str) -> Finding:
 
 
 def reach(node: NodeAddress) -> Iterator[Finding]:
-    """Checks the store at --connect: first its health, then each node and its network paths. A
-    single node is also tried over UCX.
-    """
+    """Checks the health, the nodes and the network paths of the store at --connect."""
     about = node.address
     if ":" in about and is_wildcard(split_address(about.partition(",")[0], "--connect")[0]):
         yield Finding(
@@ -313,8 +311,8 @@ def reach(node: NodeAddress) -> Iterator[Finding]:
 
 
 def _own(spec: kvstore.BlockSpec, secret: bytes) -> kvstore.BlockSpec:
-    """Returns a copy of `spec` for the tenant that the auth token belongs to, because a tenant can
-    open only its own namespaces.
+    """Returns `spec` with its tenant taken from the auth token, because a tenant's token cannot
+    access other tenants' namespaces.
     """
     return replace(spec, tenant=tenant_in(secret))
 
@@ -359,7 +357,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             stored = store.put(name, [block])
             came = stored.ok and store.get(name, [back]).ok and back == block
             transport, usage = store.transport, store.usage()
-            # Put and get have worked, so if deleting the test block fails, a disk is to blame.
+            # If the node can put and get a block but cannot remove it, suspect an offline disk.
             if came:
                 advice = CAUSES["disk_off"].remedy
             try:
@@ -367,7 +365,7 @@ def member(node: dict[str, Any], secret: bytes) -> Finding:
             except KvstoreError:
                 usage = store.usage()
                 if not usage.ssd_disks or (usage.ssd_on and not usage.ssd_disks_off):
-                    # No disk is offline, so the disk check below would not report this error.
+                    # No disk is offline, so the removal failed for some other reason.
                     raise
     except KvstoreError as error:
         return Finding(about, "broken", str(error), advice)

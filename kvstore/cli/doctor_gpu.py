@@ -21,13 +21,13 @@ from kvstore.replay.processes import Child
 _MIB: Final = 1 << 20
 _GIB: Final = 1 << 30
 _POOL_BYTES_MAX: Final = 16 * _GIB
-# A rank needs this much memory to hold one block of any tested KV layout.
+# Each rank's test buffer must be large enough for one block in every tested KV layout.
 _RANK_BYTES_MIN: Final = 8 * _MIB
 _RANK_BYTES_MAX: Final = _GIB
 _SHARE_OF_PLAIN_MIN: Final = 0.9
 _SLOWDOWN_PERCENT_MAX: Final = 5.0
 _PIN_S_PER_GIB_MAX: Final = 0.25
-# Pinning should delay a kernel launch by at most about one decode step.
+# Pinning host memory can stall kernel launches. A stall of about one decode step is acceptable.
 _STALL_MS_MAX: Final = 10.0
 _BUDGET: Final = "KVSTORE_GPU_PIN_BUDGET_MIB"
 _PIN_ADVICE: Final = "Give the pool huge pages, or pin less of it with KVSTORE_GPU_PIN_MIB."
@@ -42,8 +42,8 @@ _WITHOUT: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Figure(Finding):
-    """A finding with a measurement. The printed line shows the worst GPU, and the JSON report has
-    the value and target of every GPU.
+    """A check result with one measured value per GPU. The terminal shows only the worst value, and
+    the JSON report has all of them.
     """
 
     unit: str = ""
@@ -72,8 +72,10 @@ def beside_plain(about: str, speeds: list[float], plain: list[float], advice: st
 def examine_gpus(
     dram_bytes: int | None, progress: Callable[[str], None]
 ) -> Generator[Finding, None, None]:
-    """Runs the GPU checks and yields their findings. After a step fails or hangs, only the link
-    checks still run. Raises InvalidArgument if the pool is too small.
+    """Runs the GPU checks and yields their findings.
+
+    If a check fails or hangs, skips ahead to the PCIe link checks. Raises InvalidArgument if the
+    DRAM pool is too small.
     """
     names, version, error = _core.devices()
     if not names:
@@ -105,7 +107,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Free memory must also fit the ranks' buffers and an earlier test's still-pinned pool.
+        # Leave memory for the ranks' buffers, and for an earlier test's pool that is not yet freed.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -180,7 +182,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # Even a tiny pool is allowed one second to pin, because the timing includes connecting.
+        # The time limit is at least one second, because the measured time includes connecting.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]

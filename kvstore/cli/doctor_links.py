@@ -13,7 +13,7 @@ from kvstore.cli.doctor_memory import Finding
 
 # This table maps a link speed in GT/s to its PCIe generation.
 _GENERATIONS: Final = {"2.5": 1, "5": 2, "8": 3, "16": 4, "32": 5, "64": 6}
-# Checksums need five threads per GPU: a core verifies about 10 GB/s, and PCIe 5 carries 50 GB/s.
+# A thread checksums about 10 GB/s, so five are needed to keep up with one GPU's PCIe 5 link.
 _CHECKERS_MIN: Final = 5
 
 

@@ -41,8 +41,8 @@ def drain_command(
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Move a node's blocks to the other nodes before stopping it, most recently used first. A
-    draining node receives no puts, and clients prefer other replicas for reads.
+    """Move a node's blocks to other nodes, so that it can be stopped. The most recently used blocks
+    move first. A draining node receives no puts, and clients prefer other replicas for reads.
 
     Each block is copied once. If the cluster is full, blocks older than everything on the other
     nodes are not copied. When a drained node stops, it deletes the moved blocks from its SSD and
@@ -127,7 +127,7 @@ def _follow(node: str, token: bytes) -> _core.DrainProgress:
     console = Console(stderr=True)
     columns = ("draining", BarColumn(), MofNCompleteColumn(), "blocks", TimeElapsedColumn())
     progress = _core.drain_at(node, token, "begin", TIMEOUT_NS)
-    # If the node has no master to begin with, the command fails at once instead of waiting for one.
+    # Wait for an unavailable master only after the drain has started. Before that, fail at once.
     gives_up = time.monotonic()
     with Progress(*columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=None)

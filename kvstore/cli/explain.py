@@ -52,8 +52,8 @@ NAMESPACES_SHOWN: Final = 10
 
 
 def demand_at(servers: str, token: bytes) -> Demand:
-    """Asks every server for its hit statistics, and returns the reply that is based on the most
-    blocks. Raises NodeUnavailable or NodeRefused if every request fails.
+    """Asks every server for its hit statistics, and returns those of the server that has seen the
+    most traffic. Raises NodeUnavailable or NodeRefused if every request fails.
     """
     answers, reasons = [], []
     for server in [servers] if "/" in servers else servers.split(","):
@@ -162,9 +162,11 @@ def _read_tokens(path: Path) -> list[int]:
 def _explain(
     server: str, token: bytes, space: NamespaceDemand, ids: list[int], sizes: tuple[int, ...]
 ) -> Explanation | None:
-    """Looks the prompt up for each tensor-parallel size in `sizes`, and explains the best match.
-    Returns None if the keys cannot be computed, because the namespace's spec is unknown or has a
-    secret salt.
+    """Explains where the prompt's cached prefix ends.
+
+    Block keys depend on the tensor-parallel size, so each of `sizes` is tried and the best match is
+    used. Returns None if the keys cannot be computed, as with a secret salt or an unknown
+    BlockSpec.
     """
     if not space.spec or "salt" in space.spec:
         return None
@@ -281,7 +283,7 @@ def _print_hit_stats(demand: Demand, as_json: bool) -> None:
         for justify in ("right", "right", "left", "left"):
             table.add_column(justify=justify)
         saved, found = saved_tokens([space]), space.hit_tokens
-        # Failed reads are not counted per tier, so they reduce DRAM and SSD hits proportionally.
+        # Read failures are not counted per tier, so assume the same failure rate for DRAM and SSD.
         on_ssd = saved * found["ssd"] // max(1, sum(found.values()))
         rows = [(saved - on_ssd, "hit", "was in DRAM"), (on_ssd, "hit", "was on an SSD")]
         rows += [(count, cause, SENTENCES[cause]) for cause, count in misses_of(space)]

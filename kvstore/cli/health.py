@@ -24,8 +24,10 @@ _UNREPORTED_DEFAULTS: Final = {"version": "", "unreachable": False, "disks_full"
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A store's health report. `nodes` and the cluster totals in `sums` come from `_core.nodes_at`.
-    `servers` lists the addresses that replied, separated by commas.
+    """A store's health report.
+
+    `sums` has the cluster-wide counters. `servers` is a comma-separated list of the addresses that
+    replied.
     """
 
     problems: list[Problem]
@@ -49,7 +51,7 @@ class _Answer:
     version: str
     status: MasterStatus | None = None
     report: Mapping[str, Any] | None = None
-    # Masters older than release 0.5 report the leader's name here; newer ones leave it empty.
+    # `leader` is the name of the elected master. Only releases before 0.5 report it.
     leader: str = ""
 
     @property
@@ -98,10 +100,10 @@ def health_at(servers: str, token: bytes) -> Health:
 
 
 def _own_problems(answer: _Answer) -> list[Problem]:
-    """Returns the health problems that concern the master that sent this reply.
+    """Returns the health problems of the master that sent this reply.
 
-    They are taken from the master's health report, which ignores brief stalls. If the reply has no
-    report, they are derived from the master's current status.
+    The master's own health report is preferred, because it filters out brief stalls. Without a
+    report, the problems are derived from the master's current status.
     """
     if (own := answer.status) is None:
         return []
@@ -112,8 +114,9 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
     """Adds a health problem for each master that this command could not reach.
 
-    Nothing is added if `problems` already lists that many unresponsive masters. Counts are compared
-    instead of names, because etcd and --connect may name the same master differently.
+    The cluster may have reported the same masters already, under their etcd names. To avoid
+    duplicates, nothing is added unless this command found more unreachable masters than the cluster
+    did.
     """
     silent = [each for each in problems if each.cause == "master_silent"]
     if len(errors) <= len(silent):
@@ -133,7 +136,7 @@ def _ask(server: str, token: bytes) -> _Answer | KvstoreError:
         try:
             reply = call(server, token, {"do": "health" if wire >= 5 else "list"})
         except InvalidArgument:
-            # Nodes, and masters with wire version 1, do not support admin calls.
+            # The server does not support admin calls, so it is a node or a release 0.1 master.
             return _Answer(server, version)
     except KvstoreError as error:
         return error

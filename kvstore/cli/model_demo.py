@@ -74,7 +74,7 @@ def model_demo(name: str, prompt_tokens: int, node: NodeAddress | None, *, as_js
 
 
 def _speedup(rows: list[dict[str, Any]]) -> float | None:
-    """Returns the median TTFT speedup of the prompts that were mostly cached, if there are any."""
+    """Returns the median TTFT speedup over prompts with more than 50% cache hits, or None."""
     hits = [row for row in rows if 2 * row["cached_tokens"] > row["prompt_tokens"]]
     ratios = [float(row["ttft_without_s"] / row["ttft_with_s"]) for row in hits]
     return statistics.median(ratios) if ratios else None

@@ -59,9 +59,7 @@ def _options_in(path: Path, known: set[str]) -> dict[str, Any]:
 
 
 def _as_flag(path: Path, name: str, value: object, flag: Any) -> str | list[str]:
-    """Converts a config file value to command-line text, so that it is validated like the flag. A
-    whole float such as 4.0 becomes "4".
-    """
+    """Converts a config file value to a string, so that the command-line parser can validate it."""
     texts = []
     for each in value if flag.multiple and isinstance(value, list) else [value]:
         if not isinstance(each, str | int | float):

@@ -371,9 +371,9 @@ def record_command(
     token_file: ClusterToken = None,
     force: Annotated[bool, typer.Option("--force", help="Replace a file that exists.")] = False,
 ) -> None:
-    """Record the prefix matches of a running store as a trace: their times, their lengths, and
-    which prefixes they share. The trace contains no tokens, keys or names, and its output lengths
-    are 0.
+    """Record a running store's prefix lookups as a trace. The trace shows when each prompt arrived,
+    how long it was, and which prefixes were shared. The trace contains no tokens, keys or names,
+    and its output lengths are 0.
 
     \b
     Example:

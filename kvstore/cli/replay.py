@@ -330,8 +330,8 @@ def trace_stat(
 def _replay(
     trace: Sequence[Request], options: ReplayOptions, node: NodeAddress | None
 ) -> ReplayReport:
-    """Replays the trace with a progress bar. One client with an embedded store runs in this
-    process; any other setup uses child processes.
+    """Replays the trace with a progress bar. Uses child processes if there are several clients,
+    several nodes, or an external store.
     """
     title = _title(options.capacity_blocks, options.kill_node, node)
     with progress_bar(title, len(trace)) as advance:

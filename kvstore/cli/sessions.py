@@ -49,7 +49,7 @@ def sessions_command(
         if tenant_in(token):
             raise InvalidArgument("sessions are listed with the cluster's token, not a tenant's")
         nodes, _ = _core.nodes_at(address, token, TIMEOUT_NS)
-        # Node number 0 means the server at `address` itself, which must not be queried twice.
+        # Skip node 0, which is the server at `address` and would otherwise be queried twice.
         members = {node["reached_at"]: ",".join(node["paths"]) for node in nodes if node["number"]}
         servers = [*each_master(address), *sorted(members)]
         with ThreadPoolExecutor(SERVERS_AT_ONCE) as threads:

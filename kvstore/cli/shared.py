@@ -92,11 +92,11 @@ StopOnEof = Annotated[
 
 @contextmanager
 def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
-    """Turns a command's errors into a message on stderr and an exit code. SIGTERM unwinds the stack
-    like Ctrl-C, so that child processes and temporary files are cleaned up.
+    """Turns a command's errors into a message on stderr and an exit code.
 
-    `too_large` is advice to print when memory runs out. With `as_json`, the error is also printed
-    to stdout as JSON.
+    SIGTERM is handled like Ctrl-C, so that child processes and temporary files are cleaned up. The
+    `too_large` text is printed as advice if memory runs out. With `as_json`, errors also go to
+    stdout as JSON.
     """
     before = signal.signal(signal.SIGTERM, _end)
     try:
@@ -105,7 +105,7 @@ def exits(too_large: str = "", *, as_json: bool = False) -> Iterator[None]:
         note("kvstore: interrupted")
         raise typer.Exit(EXIT_INTERRUPTED) from None
     except (NotEnoughMemory, MemoryError) as error:
-        # Clearing the traceback's local variables frees memory for printing the error.
+        # Free the traceback's local variables, so that there is enough memory to print the error.
         traceback.clear_frames(error.__traceback__)
         why = str(error) if isinstance(error, NotEnoughMemory) else OUT_OF_MEMORY
         note(f"kvstore: error: {why}" + (f"\n{too_large}" if too_large else ""))
@@ -127,7 +127,7 @@ def _end(number: int, _frame: object) -> None:
 
 
 def token_file_for(connect: str | None, given: Path | None) -> Path | None:
-    """Returns --token-file, falling back to KVSTORE_TOKEN_FILE only if --connect is given."""
+    """Returns the --token-file path. With --connect, the default is KVSTORE_TOKEN_FILE."""
     named = os.environ.get("KVSTORE_TOKEN_FILE")
     return Path(named) if given is None and connect is not None and named else given
 
@@ -170,7 +170,7 @@ def find_trace(trace: str | None, folder: Path | None) -> Path:
 
 
 def print_table(table: RenderableType) -> None:
-    """Prints a table. Output to a pipe or file is extra wide, so that grep finds unbroken words."""
+    """Prints a table. Piped output uses very long lines, so that wrapping does not break grep."""
     console = Console()
     if not console.is_terminal and "COLUMNS" not in os.environ:
         console.width = PIPE_COLUMNS

@@ -57,9 +57,7 @@ def inspect(
 
 
 def _count(journal: dict[bytes, bytes]) -> dict[str, Any]:
-    """Counts, per namespace, the blocks that a restarting node would restore from this journal,
-    assuming that the node accepts the journal.
-    """
+    """Returns how many blocks of each namespace could be restored from this SSD journal."""
     blocks: Counter[str] = Counter()
     payload: Counter[str] = Counter()
     versions = {key[1:]: int(value, 16) for key, value in journal.items() if key[:1] == b"v"}

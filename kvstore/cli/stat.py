@@ -134,7 +134,7 @@ def _fields(look: _Look) -> dict[str, Any]:
 
 
 def _older_hit_ratio(sums: dict[str, int]) -> dict[str, float | None]:
-    """Computes the hit ratio from block counts, which are all that a server before 0.3 reports."""
+    """Computes the hit ratio in blocks, because servers older than 0.3 do not count tokens."""
     ratio = sums["hits"] / sums["requested"] if sums["requested"] else None
     return {"hit_ratio": ratio, "hit_ratio_period_s": None, "recent": None}
 
@@ -167,8 +167,8 @@ def _parts(look: _Look, before: dict[str, int] | None) -> Iterator[RenderableTyp
 
 
 def _nodes_table(nodes: list[dict[str, Any]], before: dict[str, int] | None) -> Table:
-    """Builds the table of nodes. With --watch, `before` has each node's count of requested blocks
-    from one second ago, which is used to show a rate.
+    """Builds the table of nodes. With --watch, the `before` argument has the counters from the
+    previous refresh, which are used to compute request rates.
     """
     table = Table("node", box=None, padding=(0, 1, 0, 0))
     table.add_column("address", min_width=max(len(node["address"]) for node in nodes), no_wrap=True)
@@ -209,10 +209,10 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
 
 
 def _age_text(node: dict[str, Any]) -> str:
-    """Formats a node's eviction age, which is how long an unused block stays before it is evicted.
+    """Formats how long a node keeps an unused block before evicting it.
 
-    Returns "has room" instead if over 5% of the pool is free. The threshold is not zero, because
-    even a node that is evicting has a little free space at times.
+    Returns "has room" if more than 5% of the node's pool is free. Less free space counts as full,
+    because eviction itself frees a little.
     """
     if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
         return ""

@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A quota below this number needs an explicit unit, because the user is unlikely to mean bytes.
+# A smaller quota without a unit is rejected, because a user who types "200" hardly means bytes.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -119,7 +119,7 @@ def token(
             request = {"do": "generation", "tenant": check_tenant(tenant), "least": 0}
             generation = call(master, secret, request, CHANGE_S)["generation"]
         print(tenant_token(secret, tenant, generation).decode())
-        # The note goes only to a terminal, as a script may capture stderr along with the token.
+        # Print this hint only on a terminal, or a script might capture it as part of the token.
         if master is None and sys.stderr.isatty():
             note(f"This is the first token of {plain(tenant)}. If it was revoked, give --connect.")
 
@@ -356,6 +356,6 @@ def plain(name: str) -> Text:
 
 
 def _hit_ratio(counts: Mapping[str, Any]) -> str:
-    """Formats a hit ratio. For a master older than 0.4, it is computed from block counts."""
+    """Formats the token hit ratio, or the block hit ratio if the master is older than 0.4."""
     older = counts["hits"] / counts["requested"] if counts["requested"] else None
     return "" if (ratio := counts.get("hit_ratio", older)) is None else f"{ratio:.1%}"

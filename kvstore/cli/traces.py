@@ -57,7 +57,7 @@ def open_trace(
     options = TraceOptions(block_tokens=block_tokens, time_unit=unit, rate=rate, model=files)
     with progress_bar("reading, %", PROGRESS_STEPS) as advance, suppress(MemoryError):
         return load_trace(path, options, advance, compact=True)
-    # Reading ran out of memory; the error is raised only now that the partial trace is freed.
+    # Report the MemoryError outside the `with` block, once the partly read trace has been freed.
     raise InvalidArgument(
         f"{path}: memory has run out while reading it; give this process more, or a part of it"
     )

@@ -51,7 +51,8 @@ class DecodeForecast:
     def at(self, when_s: float, decode_s: float | None = None) -> int:
         """Returns the number of requests that are expected to be decoding at `when_s`.
 
-        `decode_s` overrides the constructor's decode duration with a newer estimate.
+        Each request is assumed to decode for `decode_s` seconds, which defaults to the value given
+        to the constructor.
         """
         earliest = bisect_left(self._starts, when_s - (decode_s or self._decode_s))
         return bisect_right(self._starts, when_s) - earliest
@@ -72,7 +73,8 @@ def refuse_on_arrival(
 def refuse_after_prefill(admission: str, objectives: Objectives, *, tbt_s: float) -> str | None:
     """Returns the reason to reject a request after its prefill, or None to let it decode.
 
-    Only the admission policy named "baseline" checks the time between tokens after the prefill.
+    Only the "baseline" admission policy rejects requests this late. It does so if the predicted
+    time between tokens exceeds the SLO.
     """
     return "decode, late" if admission == "baseline" and tbt_s > objectives.tbt_s else None
 

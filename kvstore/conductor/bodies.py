@@ -38,10 +38,10 @@ Body = dict[str, Any]
 
 
 def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
-    """Returns the /tokenize request for a prompt, and the remainder of the prompt.
+    """Splits a prompt at its first image or other media item.
 
-    Only the text before the first image or other media is tokenised, and everything from there on
-    is the remainder. For a batch of prompts, only the first prompt is used.
+    Returns a /tokenize request for the first part, and the second part as a list of pieces. For a
+    batch of prompts, only the first prompt is used.
     """
     if path in DIALECTS:
         body = DIALECTS[path](body)
@@ -64,7 +64,7 @@ def to_tokenize(path: str, body: Body) -> tuple[Body, list[Piece]]:
 
 
 def untokenized(asked: Body) -> list[Piece]:
-    """Returns the text to estimate tokens from when no engine has answered a /tokenize request."""
+    """Returns the prompt's text, so that its tokens can be estimated if /tokenize fails."""
     schemas = [json.dumps(asked[name]) for name in ("tools", "response_format") if asked.get(name)]
     return [*schemas, *pieces_of(asked.get("prompt") or asked.get("messages"))]
 
@@ -72,8 +72,8 @@ def untokenized(asked: Body) -> list[Piece]:
 def can_split(body: Body) -> bool:
     """Returns whether a request's prefill and decode may run on different engines.
 
-    They may not for a batch of prompts, echo, prompt logprobs, beam search, a background or
-    continued response, or a request that sets its own `kv_transfer_params`.
+    These features need a single engine: prompt batches, echo, prompt logprobs, beam search,
+    `background`, `previous_response_id`, and `kv_transfer_params` set by the client.
     """
     prompt = body.get("prompt")
     several = isinstance(prompt, list) and len(prompt) > 1 and isinstance(prompt[0], list | str)
@@ -104,20 +104,20 @@ def answer_tokens(body: Body) -> int | None:
 
 
 def may_fit(body: Body, tokens: int, tokens_max: int | None) -> bool:
-    """Returns False if the requested output length is not positive or overflows the context.
+    """Returns False if the request's `max_tokens` is not positive or overflows the context.
 
-    In disaggregated serving, the prefill engine would not detect this error, because it is asked
-    for only one token.
+    A prefill engine cannot check this, because the conductor always sends it `max_tokens=1`.
     """
     wanted = answer_tokens(body)
     return wanted is None or (wanted > 0 and (tokens_max is None or tokens + wanted <= tokens_max))
 
 
 def for_prefill(path: str, body: Body, node: str) -> bytes:
-    """Returns the request for the prefill engine, which by vLLM's convention asks for one token.
+    """Builds the request for the prefill engine, with the output limited to one token.
 
-    `node` is the store node that should receive the KV. Even an empty `node` is sent, because in an
-    engine with several KV connectors, that parameter makes kvstore's connector respond.
+    `node` is the store node that should receive the KV. The `kvstore_node` parameter is sent even
+    if it is empty, because it activates kvstore's connector in an engine that has several
+    connectors.
     """
     dropped = ("stream_options", "min_tokens", "max_completion_tokens", "n", "best_of")
     asked = {name: value for name, value in body.items() if name not in dropped}
@@ -136,12 +136,11 @@ def object_of(answer: bytes) -> Body:
 
 
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
-    """Returns why the decode engine cannot load the prefill engine's KV, or "" if nothing is known
-    to prevent that.
+    """Returns the reason why the decode engine cannot load the prefill engine's KV, or else "".
 
-    `params` is the prefill response's `kv_transfer_params`. The `readable` list has the namespaces
-    that the decode engine loads from, and is empty if they are unknown. An empty first namespace
-    means that the decode engine shares no blocks with other engines.
+    `params` is the prefill response's `kv_transfer_params`. The `readable` argument lists the
+    namespaces that the decode engine can load from. It is an empty list if they are unknown, and it
+    starts with b"" if that engine shares no blocks.
     """
     if params is None:
         return "does it have the kvstore connector?"
@@ -163,9 +162,8 @@ def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
 def for_decode(text: bytes, params: Body) -> bytes:
     """Returns the client's request with the prefill engine's `kv_transfer_params` added.
 
-    If the request asks for several completions (n > 1), NIXL's parameters are left out. Every
-    completion would read the prompt's KV from the prefill engine, but NIXL frees that KV after the
-    first read.
+    NIXL's parameters are left out if n > 1. NIXL frees the prefill engine's KV after one read, so
+    only one of the n completions could load it.
     """
     body = json.loads(text)
     if "remote_block_ids" in params and body.get("n") not in (None, 1):
@@ -182,10 +180,10 @@ def past_greeting(beginning: bytes) -> bytes:
 
 
 def only_greets(beginning: bytes) -> bool:
-    """Returns whether a /v1/responses stream has so far sent only its opening status events.
+    """Returns whether a /v1/responses stream should stay buffered because it has no tokens yet.
 
-    Returns False if the request set `background: true`, because such a client needs the response id
-    at once.
+    A `background: true` response is never buffered, because its client needs the response id at
+    once.
     """
     if not beginning.startswith(b"event: response.") or _BACKGROUND.search(beginning):
         return False

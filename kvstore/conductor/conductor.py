@@ -36,7 +36,7 @@ from kvstore.errors import InvalidArgument
 
 CHUNK_TOKENS: Final = 8_192  # A pipelined prefill splits its prompt into chunks of this size.
 DECODE_S: Final = 100.0  # The load forecast assumes this decode duration by default.
-# `Route.source` has this value if the prefix is copied from a store node with no candidate engine.
+# This pseudo instance number stands for the store, when a cached prefix is copied from there.
 STORE: Final = -1
 
 
@@ -44,7 +44,7 @@ STORE: Final = -1
 class ConductorOptions:
     """Configures the scheduler. The constructor raises InvalidArgument for invalid values."""
 
-    # Instances that form one pipeline-parallel group count as a single prefill instance.
+    # A pipeline-parallel group counts as one prefill instance.
     prefill_instances: int
     decode_instances: int
     router: str = "kvcache_centric"
@@ -56,7 +56,7 @@ class ConductorOptions:
     seed: int = 0  # Only the random router uses the seed.
     # A prompt with fewer uncached tokens than this is prefilled on its decode instance.
     local_tokens: int = 0
-    # The prefix index is capped at this many blocks (0: no cap), as evictions may go unreported.
+    # Evictions are not always reported, so the prefix index needs a size limit. 0 means no limit.
     remembered_blocks: int = 0
 
     def __post_init__(self) -> None:
@@ -90,7 +90,7 @@ class Outlook:
     cost: CostModel
     # `others` counts, for each instance, the running requests that bypassed the conductor.
     others: Mapping[int, int] = field(default_factory=dict)
-    # For each instance, this is how many of the prompt's leading blocks its local store node holds.
+    # `held` maps each instance to the prefix length, in blocks, cached on its local store node.
     held: Mapping[int, int] = field(default_factory=dict)
     stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
     # This is the predicted time from the end of the prefill to the decode instance's first token.
@@ -115,14 +115,15 @@ class Decision:
     ttft_s: float
     outlook: Outlook
     routes: Sequence[Route]  # Every candidate's route is listed if `Outlook.compared` is set.
-    # The chosen instance had already cached this many of the prompt's leading blocks.
+    # `known_blocks` is the prefix length that the chosen instance had cached before this request.
     known_blocks: int
 
 
 class Conductor:
     """Schedules requests across all instances.
 
-    Instances are identified by number. A real engine has the same number for prefill and decode.
+    Instances are identified by number. An engine that can both prefill and decode uses one number
+    for both roles.
     """
 
     def __init__(self, options: ConductorOptions) -> None:
@@ -131,7 +132,7 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # Requests count here from the moment they are assigned a decode instance, before prefill.
+        # `_coming` counts each decode instance's requests, including those still in prefill.
         self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
         # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
@@ -162,7 +163,7 @@ class Conductor:
         split = bool(view.decode) and not near
         places = list(near or view.prefill)
         if outlook is not None and options.router in ("cache_aware", "kvcache_centric"):
-            # Engines on one store node can tie, so prefer the engine that served the prefix before.
+            # Break ties in favour of the engine that has served this prefix before.
             places.sort(key=lambda i: -remembered[i])
         own = {i: max(remembered[i], view.held.get(i, 0)) for i in places}
         chosen, routes = self._route(now, Prompt(tokens, options.block_tokens), own, view)
@@ -239,8 +240,8 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Returns the decode instances that have so much of the prompt cached that they can prefill
-        the rest themselves.
+        """Returns the decode instances on which fewer than `local_tokens` of the prompt are
+        uncached. Such a short prefill does not need a prefill instance.
         """
         if not self.options.local_tokens:
             return []
@@ -262,7 +263,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # The store is a dummy candidate to copy from; its infinite queue keeps it from winning.
+            # Add the store as a copy source. Its infinite queue time means it is never routed to.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:
@@ -283,9 +284,8 @@ class Conductor:
             self._sending_until_s[chosen.source] = begin_s + sent_s
 
     def _pool_tbt(self, requests: int, pool: Sequence[int], view: Outlook) -> float:
-        """Predicts the TBT of a new request that joins `requests` others on the decode pool.
-
-        The requests and the current context tokens are assumed to be spread evenly over the pool.
+        """Predicts a new request's time between tokens, assuming that the load is spread evenly
+        over the decode instances. `requests` is the number of other requests.
         """
         requests += sum(view.others.get(i, 0) for i in pool)
         beside = -(-(requests + 1) // len(pool))

@@ -38,9 +38,10 @@ class FailedAttempts:
         return len(self.reached) >= REACHED_MAX
 
     def add(self, engine: Engine, error: EngineFailed) -> None:
-        """Records a failure, which excludes the engine from this request's retries.
+        """Records a failure, so that the request is not retried on this engine.
 
-        An engine that only fell asleep stays eligible, in case all other engines are asleep too.
+        Sleep mode does not count as a failure: if all engines are asleep, the request must be able
+        to wait at one of them.
         """
         if error.kind is not Failure.RECALLED:
             self.errors[engine] = error
@@ -50,9 +51,9 @@ class FailedAttempts:
 class ParsedPrompt:
     """Holds the facts about a request's prompt that the scheduler needs."""
 
-    # LoRA adapters use their base model's latency predictions. The name is "" for an unknown model.
+    # The base model selects the cost model, which its LoRA adapters share. It is "" if unknown.
     base_model: str
-    # Exact token ids come first, followed by placeholders for any part that no engine tokenised.
+    # `tokens` has the prompt's token ids, then placeholders for any part that was not tokenised.
     tokens: npt.NDArray[np.uint32]
     # This many entries of `tokens` are placeholders for images, audio and other media.
     media_tokens: int
@@ -72,11 +73,11 @@ class RequestContext:
     body: bytes
     prompt: ParsedPrompt
     failures: FailedAttempts
-    # These engines serve the requested model, or own the request's `previous_response_id`.
+    # `engines` lists the engines that are able to serve this request.
     engines: Sequence[Engine]
     # This callback returns an up-to-date `engines` list before a failover.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # If set, a request stuck at a sleeping engine fails over to another engine with this model.
+    # If the engine goes to sleep, retry on another that serves this model. None disables the retry.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0
@@ -85,7 +86,8 @@ class RequestContext:
     # `prefill_refusal` is the prefill engine's HTTP error status, or 0 for no error.
     prefill_refusal: int = 0
     prefill_usage: Body | None = None
-    prefill_tokens: int = 0  # The prefill engine has computed this many uncached tokens.
+    # `prefill_tokens` is the number of prompt tokens that the prefill engine had to compute.
+    prefill_tokens: int = 0
     # The prefill engine's `kv_transfer_params` are passed on to the decode engine.
     transfer_params: Body | None = None
     # `answered` becomes True when the first response bytes go to the client.

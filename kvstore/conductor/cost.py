@@ -29,7 +29,7 @@ class CostModel:
     accelerators: int  # One instance has this many GPUs.
     prefill_s: float  # Every prefill has this fixed overhead.
     prefill_token_s: float  # Each uncached token adds this much prefill time.
-    # A prefill's attention takes this coefficient times (tokens**2 - cached_tokens**2) seconds.
+    # This is the quadratic attention cost, which is multiplied by (tokens**2 - cached_tokens**2).
     prefill_pair_s: float
     token_bytes: int  # The KV of one token has this size.
     link_bytes_per_s: float  # An instance's network has this bandwidth in each direction.
@@ -98,7 +98,7 @@ A800_LLAMA_70B: Final = CostModel(
     step_request_s=0.15e-3,
     step_token_s=36e-9,
 )
-# This preset uses decode times from end-to-end serving, which grow much faster with batch size.
+# This variant is fitted to end-to-end serving, where large batches slow decoding down much more.
 A800_LLAMA_70B_SERVED: Final = replace(
     A800_LLAMA_70B,
     name="a800-llama-70b-served",

@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvstore.conductor.media import Medium, pieces_of, text_of
 
 Body = dict[str, Any]
-# vLLM drops system text that starts with this marker, because it differs in every request.
+# vLLM strips this billing header from system prompts, because it changes with every request.
 _BILLING: Final = "x-anthropic-billing-header"
 _OF_FUNCTION: Final = ("name", "description", "parameters", "strict", "defer_loading")
 
@@ -80,7 +80,7 @@ def chat_of_messages(body: Body) -> Body:
 
 
 def _messages_of_turn(turn: Body) -> Iterator[Body]:
-    """Yields the chat messages of one turn. Each tool result comes first, as a separate message."""
+    """Converts an Anthropic message to OpenAI messages, with a separate one per tool result."""
     role, blocks = turn.get("role", "user"), _objects(turn.get("content"))
     if role == "system":
         if text := "".join(each for each in map(_text, blocks) if not each.startswith(_BILLING)):

@@ -29,7 +29,7 @@ class Discovery:
         self._options, self._log = options, log
         self._named = self._read()
         self._resolved: dict[str, list[str]] = {}
-        # The last error of each source (the file or a DNS name) is kept to avoid repeated warnings.
+        # The last error for each DNS name or file is remembered, so that it is logged only once.
         self._troubles: dict[str, str] = {}
 
     async def engines(self) -> dict[str, str]:
@@ -58,7 +58,8 @@ class Discovery:
             found = await asyncio.get_running_loop().getaddrinfo(
                 parts.hostname, None, type=socket.SOCK_STREAM
             )
-        except OSError as error:  # A lookup can also fail for lack of file descriptors.
+        # OSError covers both DNS errors and running out of file descriptors.
+        except OSError as error:
             self._report(name, f"{parts.hostname}: {error.strerror}")
             return self._resolved.get(name, [])
         self._report(name, "")

@@ -44,7 +44,8 @@ TAIL_BYTES: Final = 4096  # This many bytes at the end of a response are searche
 class Dispatcher:
     """Schedules requests and runs them on engines, with failover.
 
-    The proxy sets `holders` at startup if a master is configured.
+    The `holders` attribute is the client for prefix lookups at the master. The proxy sets it at
+    startup if a master is configured.
     """
 
     def __init__(
@@ -129,7 +130,7 @@ class Dispatcher:
 
     def _replicate(self, context: RequestContext, decision: Decision, engine: Engine) -> None:
         """Asks the master to copy the prompt's cached prefix to the engine's local store node, if
-        the scheduler has decided to use a longer prefix from another node.
+        the scheduler has planned such a copy.
         """
         held = context.prompt.held
         if decision.route.source is None or self.holders is None or engine.identity is None:
@@ -143,8 +144,8 @@ class Dispatcher:
     ) -> None:
         """Runs the prefill of a disaggregated request, and stores the result in `context`.
 
-        If the prefill engine rejects the request as invalid, the decode engine later gets the
-        original request, so that the client sees an error about what it actually sent.
+        If the prefill engine rejects the request, its error is not shown to the client, because the
+        conductor had modified that request. The original request goes to the decode engine instead.
         """
         node, path = "", context.request.path
         if decode.identity is not None:
@@ -276,17 +277,17 @@ class Dispatcher:
         finally:
             engine.queue.ended(self._clock(), flight)
             if flight.first_s is None and engine.number == decision.route.instance:
-                # The prefill never finished, so undo the scheduler's record of its new blocks.
+                # The prefill did not finish, so tell the scheduler that its blocks are not cached.
                 self._conductor.evicted(engine.number, prompt.keys[decision.known_blocks :])
 
     def _waited_in_vain(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
-        """Returns whether a client's disconnect is evidence that the engine has stalled.
+        """Returns whether a client disconnected after its response was due, which suggests that the
+        engine has stalled.
 
-        A disconnect counts only if the first token was overdue, or the last token for a
-        non-streamed request. Requests with media never count, because the engine may be slow to
-        download the media.
+        A streamed response is due at its first token, and any other at its last token. Requests
+        with media never count, because a slow download could explain the delay.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:

@@ -36,10 +36,11 @@ ROUTES_KNOWN_S: Final = 60.0
 # The timeout for tokenising a prompt is TOKENIZE_S * (1 + the request's size in MiB).
 TOKENIZE_S: Final = 1.0
 PAGE_S: Final = 2.0  # `PAGE_S` is the timeout for small GET requests, such as /metrics.
-SILENCE_S: Final = 5.0  # An engine that sends nothing for this long during a probe is hung.
+# An engine counts as hung if it sends nothing for this long during a health check.
+SILENCE_S: Final = 5.0
 # SGLang's /health can take 20 s to report a failure, so the conductor waits longer than that.
 COMPUTED_HEALTH_S: Final = 30.0
-LOOP: Final = 508  # The conductor returns this HTTP status when it receives its own request.
+LOOP: Final = 508  # The conductor returns this HTTP status when it detects a forwarding loop.
 # These headers are not forwarded, as they are hop-by-hop or become wrong after decompression.
 NOT_PASSED_ON: Final = frozenset(
     {
@@ -50,13 +51,13 @@ NOT_PASSED_ON: Final = frozenset(
 )
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 TROUBLE: Final = (ClientError, asyncio.TimeoutError, OSError)
-# Only a connect timeout is set, so ServerTimeoutError means that the request was never sent.
+# These errors occur before the request is sent. Here, ServerTimeoutError means a connect timeout.
 NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
 # These errors mean that the conductor itself is out of file descriptors, memory or ports.
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 BUSY_STATUSES: Final = (429, 503, 529)
-WAIT_STEPS: Final = 10  # `finishes_within` divides its timeout into this many waits.
-# The status events that open a /v1/responses stream can be large, as they echo the request's tools.
+WAIT_STEPS: Final = 10
+# The buffer for a stream's opening events is large, because /v1/responses echoes tool definitions.
 GREETING_BYTES_MAX: Final = 4 << 20
 Headers = Sequence[tuple[str, str]]
 
@@ -96,8 +97,8 @@ class EngineFailed(Exception):
 
     @property
     def reached(self) -> bool:
-        """Returns whether the engine failed after it had begun to process the request, in which
-        case the request itself may have caused the failure.
+        """Returns whether the engine received the request before failing. If so, the request itself
+        may have caused the failure.
         """
         return self.kind in (Failure.DISCONNECTED, Failure.ERROR)
 
@@ -107,9 +108,10 @@ class Endpoint:
 
     def __init__(self, url: str, session: ClientSession) -> None:
         self._url, self._session = url.rstrip("/"), session
-        # Each request waiting for its response has a future here, which is used to abort the wait.
+        # Each pending request has a future in this set. Completing the future aborts the request.
         self._waiting: set[asyncio.Future[EngineFailed]] = set()
-        # These requests can fail over if the engine sleeps; values are (sequence number, model).
+        # These requests are retried elsewhere if the engine enters sleep mode.
+        # Each request's future maps to its sequence number and its model name.
         self._recallable: dict[asyncio.Future[EngineFailed], tuple[int, str]] = {}
         self._answering: set[ClientResponse] = set()
         # Responses and chunks are counted, so that `probe` can tell a busy engine from a hung one.
@@ -163,10 +165,10 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Withdraws waiting requests from a sleeping engine, so that they fail over.
+        """Aborts requests that are stuck at this sleeping engine, so that they fail over.
 
-        A request is withdrawn if its sequence number is at least the `since` argument, it has
-        received no response bytes, and another engine serves its model.
+        The `since` argument is the first sequence number to abort. A request is left alone if its
+        response has started, or if no other engine serves its model.
         """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
@@ -186,7 +188,7 @@ class Endpoint:
         )
         upstream = await stack.enter_async_context(asked)
         first = piece = await upstream.content.readany()
-        # Hold status events back until the first token, as sending any byte rules out a failover.
+        # Buffer until the first token, as failover is impossible once the client has received data.
         while piece and len(first) < GREETING_BYTES_MAX and only_greets(first):
             first += (piece := await upstream.content.readany())
         return upstream, first
@@ -194,8 +196,8 @@ class Endpoint:
     def _marked(self, headers: Headers) -> Headers:
         """Appends the conductor's Via header, which is used to detect forwarding loops.
 
-        The header is already a session default, but aiohttp would drop that default if the client
-        also sent a Via header.
+        Setting it as an aiohttp session default is not enough, because a client's own Via header
+        would replace the default.
         """
         return [*headers, *self._session.headers.items()]
 
@@ -222,7 +224,7 @@ class Endpoint:
                 self._url + path, headers=self._marked(headers), timeout=ClientTimeout(PAGE_S)
             ) as answer:
                 return Page(answer.status, await answer.read(), headers_of(answer))
-        except TROUBLE:  # Diagnosing the engine's failure is left to `probe`.
+        except TROUBLE:  # The periodic health check will detect a failed engine.
             return Page(0)
 
     async def tokenize(
@@ -284,8 +286,8 @@ class Endpoint:
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
         """Checks the engine's /health, and raises EngineFailed if the check fails.
 
-        Calls `on_late` if the check takes longer than `late_s`. If the engine hangs, its in-flight
-        requests are aborted. If it only refuses new connections, they are left to finish.
+        Calls `on_late` if the check takes longer than `late_s`. Running requests are aborted if the
+        engine hangs, but not if it merely refuses new connections.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:
@@ -294,7 +296,7 @@ class Endpoint:
                 on_late()
             waited_s, limit_s = late_s, SILENCE_S
             while not await finishes_within(asked, limit_s - waited_s):
-                # SGLang's /health queues behind prefills, so keep waiting if /v1/models responds.
+                # A busy SGLang is slow to answer /health, so wait longer if /v1/models still works.
                 may_extend = self.computes_health and limit_s < COMPUTED_HEALTH_S
                 if not may_extend or not (await self.get("/v1/models")).status:
                     raise asyncio.TimeoutError
@@ -329,8 +331,8 @@ class Endpoint:
 async def finishes_within(task: asyncio.Future[Any], limit_s: float) -> bool:
     """Waits up to `limit_s` for `task`, and returns whether it is done.
 
-    The wait is divided into steps, so that a stall of the conductor's own event loop uses up only
-    one step. Otherwise an engine whose response is waiting to be read would be blamed as late.
+    The wait consists of several short timeouts. With one long timeout, a stall of the conductor's
+    own event loop could make a healthy engine look late.
     """
     for _ in range(WAIT_STEPS):
         if task.done():

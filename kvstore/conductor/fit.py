@@ -24,7 +24,7 @@ PREFILL_COLUMNS: Final = ("tokens", "cached_tokens", "seconds")
 DECODE_COLUMNS: Final = ("requests", "context_tokens", "seconds")
 LENGTHS_MIN: Final = 3  # A quadratic fit needs at least three different prompt lengths.
 OFF_MAX: Final = 0.25  # A fit is rejected if its median relative error exceeds this limit.
-# A regression term is dropped if it accounts for less than this fraction of each measured time.
+# A regression term is dropped as negligible if its share of the measured time is below this value.
 _NOTHING: Final = 1e-6
 Rows = npt.NDArray[np.float64]
 
@@ -83,9 +83,8 @@ def factors_of(
 ) -> list[float]:
     """Returns a non-negative least-squares coefficient for each term.
 
-    Each sample's error is divided by its entry in `units`, or by default by its measured time.
-    `rcond` is passed to `numpy.linalg.lstsq`, and keeps the fit stable if terms are nearly
-    collinear.
+    The fit minimises relative errors: each residual is divided by the measured time, or by `units`
+    if given. `rcond` is passed to `numpy.linalg.lstsq`, to cope with nearly collinear terms.
     """
     units = seconds if units is None else units
     columns = np.stack(terms, axis=1) / units[:, None]

@@ -35,7 +35,7 @@ from kvstore.conductor.scrape import (
 from kvstore.daemon.log import Log
 
 WATCH_S: Final = 2.0  # Engines are probed, and the engine list is reread, at this interval.
-# A failed request triggers an early health check, but checks stay at least this far apart.
+# This is the minimum interval between health checks, since every failed request can trigger one.
 REPROBE_S: Final = 0.05
 # An engine that has been down or removed for this long is assumed to have lost its prefix cache.
 FORGET_S: Final = 300.0
@@ -43,7 +43,7 @@ FORGET_S: Final = 300.0
 GREET_S: Final = 1.0
 # Client requests trigger at most one refresh of the model lists in this interval.
 ASK_AGAIN_S: Final = 1.0
-# If an engine's /v1/models needs an API key, it is refetched this often using a client's key.
+# A model list that requires an API key is refreshed at this interval, using a client's key.
 LOCKED_S: Final = 10.0
 # This table gives the log level and message for each state in which an engine stops serving.
 LOGGED: Final = {
@@ -69,13 +69,13 @@ class Engine:
     models: dict[str, dict[str, Any]] | None = None
     listed_s: float = -math.inf
     metrics: EngineMetrics = field(default_factory=EngineMetrics)
-    # These URL paths are polled for the engine's sleep state; unsupported ones are dropped.
+    # The conductor polls these URL paths to learn whether the engine is in sleep mode.
     sleep_pages: Sequence[str] = SLEEP_PAGES
     says_asleep: bool = False
     scrapes_begun: int = 0
-    # This is the number of the newest metrics scrape applied; late results of older ones are stale.
+    # Metrics scrapes can finish out of order, so results older than this scrape number are ignored.
     scrape_applied: int = 0
-    # Requests with a lower sequence number than this were sent while the engine was awake.
+    # This is the number of requests that had been sent when the engine was last seen awake.
     sent_while_awake: int = 0
     # Setting this event triggers the engine's next probe early.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)
@@ -83,7 +83,7 @@ class Engine:
     passed_s: float = math.inf  # The engine last passed a probe at this time.
     sent_s: float = -math.inf  # The engine was last sent a request at this time.
     generating_s: float = -math.inf  # The engine's metrics last showed new tokens at this time.
-    # This map records when a decode engine last failed to get KV from this prefill engine.
+    # This map has the times at which KV transfers from this prefill engine last failed.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # The last warning about this prefill engine was logged at this time.
     warned_s: float = -math.inf
@@ -126,7 +126,7 @@ class Fleet:
     ) -> None:
         self._discovery, self._conductor, self._log, self._clock = discovery, conductor, log, clock
         self.engines: list[Engine] = []
-        # This map from URL to engine keeps a removed engine for FORGET_S, in case it returns.
+        # A removed engine is remembered by URL for FORGET_S seconds, in case it is added again.
         self._known: dict[str, Engine] = {}
         # A removed engine keeps its monitoring task until its last request has ended.
         self._watched: dict[Engine, asyncio.Future[None]] = {}
@@ -151,9 +151,9 @@ class Fleet:
     async def serving(self, model: str, credentials: Headers) -> list[Engine]:
         """Returns the engines whose /v1/models lists `model`.
 
-        If there are none, returns the engines whose model list is unknown, or else all engines.
-        Forwarding the request is still useful: the engine may load a LoRA adapter on demand, or
-        will at least give the client an accurate error.
+        If no engine lists it, falls back to engines with an unknown model list, and then to all
+        engines. An engine may still load the model on demand as a LoRA adapter, or will return an
+        accurate error.
         """
         now = self._clock()
         known = any(model in (each.models or ()) for each in self.engines)
@@ -179,17 +179,15 @@ class Fleet:
         return engine.health.state(self._clock())
 
     def computes(self, engine: Engine) -> bool:
-        """Returns whether the engine can take requests. A stalled engine qualifies when it is time
-        to test its recovery with one request.
-        """
+        """Returns whether the engine is up, or is stalled and due for a trial request."""
         return self.state(engine).rank.up
 
     def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
-        """Returns the engines that a request has not tried yet and may still be sent to.
+        """Returns the eligible engines that have not been tried for this request.
 
-        Sleeping engines are included only if no engine is up, as when an RL trainer has paused them
-        all. A request that has failed on every awake engine should return that error, instead of
-        waiting at a sleeping engine.
+        Sleeping engines are left out, so that a failing request returns its error instead of
+        waiting for one to wake. They are included if no engine is up, as when an RL trainer has
+        paused them all.
         """
         listed = [each for each in engines if each.listed]
         if any(map(self.computes, listed)):
@@ -204,14 +202,14 @@ class Fleet:
         retried: bool = False,
         trial: bool = True,
     ) -> list[Engine]:
-        """Returns the engines in the best health state, least busy first.
+        """Returns the healthiest engines, sorted with the least busy first.
 
-        Ties go to the least recently used engine. The `avoid` argument names a role, such as
-        "decode", to use only if no other engine is up. A retried request prefers the engines with
-        the fewest recent errors.
+        Among equally busy engines, the least recently used comes first. Engines whose role equals
+        the `avoid` argument are used only if no other engine is up. If the request is a retry, only
+        the engines with the fewest recent errors are returned.
 
-        Pass `trial=False` if the conductor cannot see the request's first token, because such a
-        request cannot show that a stalled engine has recovered.
+        A stalled engine is occasionally sent a trial request, to see whether it produces tokens
+        again. Pass `trial=False` if the conductor cannot observe this request's first token.
         """
 
         def preference(engine: Engine) -> tuple[bool, bool, State, int]:
@@ -287,13 +285,13 @@ class Fleet:
         number = next(i for i in itertools.count() if i not in taken)
         self._conductor.make_room(number)
         engine = self._known[url] = Engine(number, url, role, Endpoint(url, session))
-        # Engine numbers are reused, so drop any prefixes that are still recorded under this one.
+        # The new engine may reuse a removed engine's number, and must not inherit its prefixes.
         self.forget_cache(engine)
         return engine
 
     async def _watch(self, engine: Engine) -> None:
         """Probes and scrapes an engine every WATCH_S, and sooner when it becomes suspect."""
-        # Lateness is relative to the usual health check time, as SGLang always takes a second.
+        # Track the usual health check latency, so that SGLang's normal 1 s does not count as late.
         usual_s = 0.0
         while True:
             engine.suspected.clear()
@@ -306,7 +304,7 @@ class Fleet:
                 await self.scrape(engine)
             except EngineFailed as error:
                 # If the conductor itself is out of sockets or memory, the engine is not to blame.
-                # An engine never yet reached is marked down, as the cause may be a lack of IPv6.
+                # Mark a never-reached engine down, as missing IPv6 looks like a port shortage.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
                     # After a restart, the engine may support different sleep status URLs.
                     engine.sleep_pages = SLEEP_PAGES
@@ -328,7 +326,7 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        # Sleep reports are ignored while an engine is down, so apply the report again now.
+        # Restore the engine's sleep state, which was ignored while the engine was down.
         if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):
@@ -384,11 +382,9 @@ class Fleet:
         return True if any(said.values()) else None if silent else False
 
     def _sleeps(self, engine: Engine) -> None:
-        """Marks an engine as asleep, and fails over the requests that it may have received while
-        already asleep.
+        """Marks an engine as asleep, and moves the requests that are stuck there to other engines.
 
-        A request keeps waiting at this engine if no healthy engine serves its model, because a
-        failover would only pick this engine again.
+        A request stays if no healthy engine serves its model, because it has nowhere else to go.
         """
 
         def served_elsewhere(model: str) -> bool:

@@ -16,10 +16,11 @@ from typing import Final
 
 BUSY_S: Final = 1.0  # An engine that has reported overload is avoided for this long.
 DOWN_S: Final = 10.0  # An engine stays down for at least this long after its last failure.
-TRIAL_S: Final = 60.0  # A stalled engine gets one trial request in each such interval.
+# A stalled engine is sent one request at this interval, to test whether it has recovered.
+TRIAL_S: Final = 60.0
 # An engine is marked down if this many requests in a row fail on it but succeed on another engine.
 STRIKES_MAX: Final = 3
-# An engine is stalled after this many clients in a row give up on an overdue first token.
+# An engine counts as stalled if this many clients in a row disconnect while their response is late.
 ABANDONED_MAX: Final = 3
 
 
@@ -29,7 +30,8 @@ class State(IntEnum):
     HEALTHY = auto()
     ON_TRIAL = auto()  # The engine has stalled, and gets one request to test its recovery.
     BUSY = auto()  # The engine has just reported overload.
-    SUSPECT = auto()  # A response was late or broke off, and no probe has passed since.
+    # A response was late or truncated, so the engine must pass a health check again.
+    SUSPECT = auto()
     STALLED = auto()  # The engine passes its probes, but produces no first tokens.
     ASLEEP = auto()  # The engine is asleep or paused, so requests would wait there.
     DOWN = auto()  # The engine has failed a probe, or fails requests that other engines answer.
@@ -51,13 +53,13 @@ class Event(Enum):
     """Lists the observations that can change an engine's health state."""
 
     PROBE_PASSED = auto()
-    FAILED = auto()  # The engine has failed a probe, or STRIKES_MAX valid requests in a row.
+    FAILED = auto()  # A health check failed, or STRIKES_MAX valid requests failed in a row.
     NO_ANSWER = auto()  # A response is late, or a connection has failed.
     NO_ROOM = auto()
     SLEEPS = auto()
     AWAKE = auto()
     NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients gave up waiting.
-    # The engine was sent a request, such as a streamed one, whose TTFT the conductor can measure.
+    # A request was sent to the engine, and the conductor will be able to see its first token.
     SENT = auto()
     FIRST_TOKEN = auto()
 
@@ -81,10 +83,11 @@ class Health:
 
     def __init__(self) -> None:
         self._state, self._since_s = State.HEALTHY, -math.inf
-        # This counts the engine's consecutive failed requests, even if the requests were at fault.
+        # `errors` counts consecutive failures on this engine, whatever their cause.
         self.errors = 0
         self._strikes = 0  # A strike is an error on a request that another engine then answered.
-        self._abandoned = 0  # This many clients gave up waiting since the last first token.
+        # `_abandoned` counts consecutive clients that gave up waiting for their first token.
+        self._abandoned = 0
 
     def state(self, now: float) -> State:
         """Returns the state at `now`, taking into account that BUSY and STALLED expire."""
@@ -112,10 +115,10 @@ class Health:
         self.errors += 1
 
     def count_strike(self) -> bool:
-        """Records that a request failed on this engine and then succeeded on another.
+        """Blames this engine for a failed request that another engine then served.
 
-        The failure is ignored if this engine has completed some other request in the meantime.
-        Returns True if the caller should now mark this engine as down.
+        Returns True after STRIKES_MAX such failures in a row. The caller should then mark this
+        engine as down.
         """
         self._strikes = min(self._strikes + 1, self.errors)
         return self._strikes >= STRIKES_MAX

@@ -33,21 +33,21 @@ from kvstore.tokens import Token
 ANSWER_S: Final = 0.25
 LOOK_S: Final = 5.0  # The lists of nodes and namespaces are refreshed at this interval.
 LOOK_MOST_S: Final = 1.0
-# At this interval, the conductor checks whether a different master sees more live nodes.
+# The conductor compares the masters at this interval, and uses the one with the most live nodes.
 COMPARE_S: Final = 5.0
 RETRY_S: Final = 0.5  # While no master answers, the conductor retries at this interval.
 REPLICATE_S: Final = 10.0  # `REPLICATE_S` is the timeout of a Replicate call to the master.
-# At most this many prefixes are copied between nodes at once; engines read any others remotely.
+# At most this many prefixes are being replicated at once. Further replications are skipped.
 REPLICATING_MAX: Final = 16
 TROUBLE: Final = (grpc.aio.AioRpcError, asyncio.TimeoutError)
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """Holds how many of a prompt's leading tokens are cached in the store.
+    """Holds the length, in tokens, of a prompt's cached prefix in the store.
 
-    The `beside` field maps each engine to the count on its local store node, if that node is known.
-    The `anywhere` field is the highest count on any node.
+    The `beside` field maps each engine to the length on its local store node. The `anywhere` field
+    is the maximum over all nodes.
     """
 
     beside: dict[Identity, int] = field(default_factory=dict)
@@ -58,8 +58,8 @@ class Holders:
     """Looks up and replicates prefixes through the master. Must be created on an event loop.
 
     `master` lists the masters' gRPC addresses, separated by commas, and `ca` is their CA
-    certificate. `world_size` is the tensor-parallel size of engines that do not report one. Losing
-    and regaining the masters is logged.
+    certificate. `world_size` is the tensor-parallel size of engines that do not report one. Master
+    outages are logged.
     """
 
     def __init__(
@@ -124,7 +124,8 @@ class Holders:
     async def _compare(self) -> None:
         """Periodically switches to the master that sees the most live nodes.
 
-        A master that is partitioned from the nodes still answers, but from a stale index.
+        Failing over on errors is not enough: a master that is cut off from the nodes still answers,
+        but its index is stale.
         """
         while True:
             await asyncio.sleep(COMPARE_S)
@@ -199,7 +200,8 @@ class Holders:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
-        if stub is not self._masters.stub:  # Node numbers from the previous master are meaningless.
+        # After a master failover, discard the reply, as each master numbers the nodes differently.
+        if stub is not self._masters.stub:
             return Held()
         self._report("")
         runs = dict(zip(kinds, found, strict=True))
@@ -211,11 +213,11 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """Returns one `Identity` for each namespace that `engine` can load blocks from.
+        """Returns one `Identity` for each namespace that the engine can load blocks from.
 
-        Block keys depend on the KV layout of the engine that saved the blocks, so that engine's
-        `Identity` is used. If it is not in `engines`, its main KV cache group is assumed to match
-        that of `engine`. Namespaces that the master does not know are skipped.
+        Computing a namespace's keys requires the KV layout of the engine that writes to it. If that
+        writer is unknown, the reader's layout is assumed. Namespaces that the master does not know
+        are skipped.
         """
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [
@@ -273,10 +275,9 @@ class Holders:
         return found
 
     async def _match(self, stub: Any, sources: Sequence[Identity], tokens: Any) -> dict[int, int]:
-        """Returns how many of the prompt's leading tokens each node holds, keyed by node number.
+        """Returns the cached prefix length, in tokens, for each node number.
 
-        Each entry of `sources` names a namespace to search. A block counts if it is found in any of
-        these namespaces.
+        `sources` lists the namespaces to search. A block may be in any of them.
         """
         # A concurrent refresh may have removed a namespace.
         sources = [each for each in sources if each.namespace in self._specs]
@@ -334,9 +335,9 @@ class Holders:
 
 
 def _leading_runs(chains: Sequence[Any]) -> dict[int, int]:
-    """Returns each node's prefix length in blocks, given Locate results for several namespaces.
+    """Returns how many of the prompt's leading blocks each node holds.
 
-    A block counts if the node holds it in any of the namespaces.
+    `chains` has one reply of the Locate RPC per namespace. A block may be in any of the namespaces.
     """
     runs: dict[int, int] = {}
     for block, located in enumerate(zip(*chains, strict=True)):

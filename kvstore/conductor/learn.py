@@ -19,13 +19,14 @@ from kvstore.conductor.cost import CostModel
 from kvstore.conductor.fit import factors_of
 
 WINDOW: Final = 200  # Each latency formula is fitted to at most this many recent measurements.
-# With fewer measurements than this, the initial latency formula is scaled instead of refitted.
+# A full regression needs this many samples. Until then, only an overall scale factor is fitted.
 FITTED_FROM: Final = 5
 ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least squares.
-NOISE: Final = 0.05  # Samples with a relative error below this value get equal weight.
+# Relative errors below this value count as noise. Samples with larger errors are down-weighted.
+NOISE: Final = 0.05
 # This `rcond` value for numpy's lstsq keeps the fit stable when terms are nearly collinear.
 ALIKE: Final = 0.005
-# Without this floor, a fitted cost could reach zero and make routing ignore cache hits or load.
+# Fitted costs have a lower bound, because a zero cost would make routing ignore cache hits or load.
 FLOOR: Final = 0.01
 # The default cost model describes no real hardware, so it is never used to reject requests.
 # Until latencies are measured, these made-up costs favour engines with cache hits and little load.
@@ -46,7 +47,7 @@ UNKNOWN: Final = CostModel(
 
 
 def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list[float]:
-    """Returns the regression terms of one prefill, which can be summed over a batch.
+    """Returns the regression features of one prefill. They are summed for a batch of prefills.
 
     `steps` is the number of decode steps that the measured time includes.
     """
@@ -54,9 +55,10 @@ def prefill_terms(tokens: int, cached: int, copied: int, steps: int = 0) -> list
 
 
 class Formula:
-    """Models a duration as a weighted sum of terms, and fits the weights to samples.
+    """A linear regression model that predicts a duration.
 
-    `start` has the initial weights. `floored` has the indices of weights that must stay positive.
+    `start` has the initial weights. The `floored` argument lists the indices of the weights that
+    must stay positive.
     """
 
     def __init__(self, start: Sequence[float], floored: Sequence[int] = ()) -> None:
@@ -133,7 +135,7 @@ class Learner:
 
     @property
     def usual_prefill_s(self) -> float:
-        """Returns the moving average of prefill times, for prompts of unknown length."""
+        """Returns the average prefill time, as an estimate for prompts of unknown length."""
         return self._prompts_s
 
     def cost(self) -> CostModel:

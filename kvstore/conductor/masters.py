@@ -19,7 +19,7 @@ import kvstore.master.kvstore_pb2_grpc as pb_grpc
 from kvstore.daemon.log import Log
 from kvstore.errors import InvalidArgument
 
-# Without this option, a new gRPC channel would share the old one's connection and backoff.
+# Each gRPC channel gets its own connection, so that it does not inherit an old reconnect backoff.
 OWN_CONNECTION: Final = (("grpc.use_local_subchannel_pool", 1),)
 
 
@@ -54,10 +54,10 @@ class Masters:
         return grpc.aio.secure_channel(address, self._credentials, OWN_CONNECTION)
 
     async def find_better(self, within: Mapping[str, Any]) -> int | None:
-        """Returns the index of the master with the most live nodes, if it beats the current one.
+        """Returns the index of the master that sees the most live nodes.
 
-        Returns None otherwise, or if the current master does not answer. `within` has the keyword
-        arguments for the gRPC calls.
+        Returns None if the current master sees just as many, or does not answer. The `within` dict
+        has the keyword arguments for the gRPC calls.
         """
         current = self._index
         heard = await asyncio.gather(*(self._nodes_heard(each, within) for each in self.addresses))
@@ -76,9 +76,8 @@ class Masters:
     def fail_over(self, index: int | None = None) -> None:
         """Switches to the master at `index`, or by default to the next one.
 
-        The old gRPC channel stays open until its pending calls have finished or timed out. Closing
-        it now would cancel those calls, and with them the HTTP requests that are waiting for the
-        results.
+        The old gRPC channel is closed after a delay. Closing it at once would cancel its pending
+        calls, and abort the client requests that are waiting for them.
         """
 
         async def retire(channel: grpc.aio.Channel) -> None:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 # Models typically use this many tokens for one media item, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-# To bound a prompt's estimated size, media beyond this many tokens count as DIGEST_TOKENS each.
+# Once a prompt has this many media tokens, each further media item adds only DIGEST_TOKENS.
 MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
 TOKEN_BYTES: Final = 4  # One token is assumed to cover this many bytes of text.
@@ -46,7 +46,7 @@ _KINDS: Final = {
 }
 # These fields of messages and tool results can contain nested content parts.
 _NESTING: Final = ("content", "output")
-# Prefix matching ignores this field, as clients move it to a later message on each chat turn.
+# Clients move `cache_control` on every chat turn, so it is ignored to keep the prefix stable.
 _UNSTABLE: Final = "cache_control"
 
 
@@ -64,7 +64,8 @@ Piece = str | Medium
 def pieces_of(content: Any) -> Iterator[Piece]:
     """Yields the texts and media items of messages or content parts, in order.
 
-    Anything else is yielded as JSON text, so that equal conversations still get equal prefixes.
+    Other content, such as a tool call, is yielded as JSON text so that it takes part in prefix
+    matching.
     """
     if isinstance(content, list):
         for part in content:
@@ -110,7 +111,10 @@ def cut_at_media(messages: list[Any]) -> tuple[list[Any], list[Piece]]:
 
 
 def estimate(pieces: Iterable[Piece], tokens_max: int) -> tuple[npt.NDArray[np.uint32], int]:
-    """Returns up to `tokens_max` placeholder tokens for `pieces`, and how many represent media."""
+    """Converts text and media to placeholder token ids, without a tokenizer.
+
+    Returns at most `tokens_max` ids, and the number of those ids that stand for media.
+    """
     packed, of_media = bytearray(), 0
     for piece in pieces:
         room = tokens_max - len(packed) // TOKEN_BYTES

@@ -15,7 +15,7 @@ from kvstore.errors import InvalidArgument
 
 ROLES: Final = ("engine", "prefill", "decode")  # The role "engine" runs both prefill and decode.
 DNS: Final = "dns+"  # With this URL prefix, every address of the host name is a separate engine.
-# Shorter prefills than this run on the decode engine, as they take only a few decode steps' time.
+# A prefill of fewer tokens than this is cheap enough to run on the decode engine.
 LOCAL_TOKENS: Final = 256
 # Request bodies are limited, because each is held in memory and parsing it blocks the event loop.
 BODY_MAX: Final = "64MiB"

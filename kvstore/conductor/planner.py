@@ -44,7 +44,7 @@ class Planner:
         # The prefill has already saved the KV, so every decode engine can load the whole prompt.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Admission is lenient on idle engines, so new timings can correct a pessimistic cost model.
+        # Idle engines admit borderline requests, so that a pessimistic cost model gets corrected.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -86,7 +86,7 @@ class Planner:
 
         if all(feeders_of(each) == prefill for each in decode):
             return prefill, decode
-        # Avoid prefill/decode pairs whose KV transfer just failed, as both engines would prefill.
+        # Avoid engine pairs whose KV transfer just failed, or the prompt would be prefilled twice.
         alike = [each for each in decode if each.readable == decode[0].readable]
         return (feeders, alike) if (feeders := feeders_of(alike[0])) else (alike, [])
 
@@ -102,8 +102,8 @@ class Planner:
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
         """Returns why a prompt of this length can never meet the latency SLOs, or else "".
 
-        A reason is returned only if the operator has configured a cost model, and both that model
-        and the one learned from traffic predict an SLO violation.
+        The operator's cost model and the learned cost model must both predict a violation. If the
+        operator has configured none, the result is always "".
         """
         given = self._options.cost
         if given is None or self._options.admission == "none":

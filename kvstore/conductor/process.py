@@ -25,7 +25,7 @@ from kvstore.errors import CannotListen
 
 TICK_S: Final = 0.1
 DRAIN_LOG_S: Final = 10.0  # While draining, the open responses are logged at this interval.
-# Responses still running after the shutdown grace period get this much longer, then are aborted.
+# When the shutdown grace period ends, aiohttp waits this long before it aborts open responses.
 CUT_S: Final = 0.5
 
 

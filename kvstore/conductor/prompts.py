@@ -34,11 +34,11 @@ from kvstore.keys import make_keys
 from kvstore.spec import BlockSpec
 from kvstore.types import KEY_BYTES
 
-# Longer text is not sent to an engine for tokenising, as it exceeds the context of usual models.
+# A prompt above this size is not tokenised, because it exceeds the context length of most models.
 PROMPT_BYTES_MAX: Final = 4 << 20
 # Tokenising stops after this many engines time out, because the prompt itself may be the cause.
 TOKENIZERS_MAX: Final = 2
-# One huge prompt must not flush the prefix index, so it may fill only 1/MEMORY_SHARES of it.
+# One prompt may fill at most 1/8 of the prefix index, so that it cannot evict all other prompts.
 MEMORY_SHARES: Final = 8
 
 
@@ -57,7 +57,7 @@ class PromptReader:
     ) -> ParsedPrompt:
         """Parses a request's prompt. Raises ValueError or RecursionError for a malformed body."""
         prefix, suffix = to_tokenize(request.path, body)
-        # Requests with media skip the /render route, because the engine would fetch the media.
+        # Do not tokenise media requests with /render, as that makes the engine download the media.
         renders = request.path in DIALECTS and not suffix and not body.get("previous_response_id")
         original = Original(request.path, json.dumps(body).encode()) if renders else None
         counted = await self._tokenize(request, prefix, original, engines, failures)

@@ -18,7 +18,7 @@ from kvstore.conductor.learn import Learner, prefill_terms
 LATE_S: Final = 30.0  # A first token is never considered overdue before this many seconds.
 # A first token is overdue only once the wait exceeds the predicted TTFT by this factor.
 LATE_TIMES: Final = 10.0
-# Requests count as one batch if their first tokens are at most BURST * the prefill time apart.
+# First tokens are assumed to be from one batch if their gap is under 5% of the prefill time.
 BURST: Final = 0.05
 STEPS: Final = 16  # Each TBT sample is averaged over at least this many streamed tokens.
 
@@ -36,13 +36,14 @@ class Flight:
     # This is True if the conductor can measure the request's TTFT, as with a streamed response.
     timed: bool
     handed: bool = False  # `handed` is True if another engine has run the request's prefill.
-    # Prefills with media do not train the cost model: token count and download time are unknown.
+    # Requests with media do not train the cost model, as download time distorts their latency.
     has_media: bool = False
     first_s: float | None = None
     # The output token count is known only for a non-streamed response that reports its usage.
     generated: int | None = None
     alone: bool = True  # `alone` stays True while no other request overlaps this one at the engine.
-    steps: int = 0  # This many tokens have been streamed since the current TBT measurement began.
+    # `steps` counts the tokens streamed during the current time-between-tokens sample.
+    steps: int = 0
     stepped_s: float = 0.0
 
 
@@ -58,10 +59,10 @@ class Queue:
 
     def __init__(self) -> None:
         self.flights: dict[Flight, None] = {}
-        # These fields count the requests that were sent to the engine bypassing this conductor.
+        # These fields count the requests that other clients have sent directly to the engine.
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # The most recent prefill finished at this time.
-        # Timings begun before this time are discarded, as they may include other work.
+        # Latency samples that started before this time are discarded, as untracked work skews them.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -117,10 +118,10 @@ class Queue:
         """Removes a finished or failed request, and samples its duration if possible."""
         del self.flights[flight]
         if flight.first_s is None:
-            # The engine may have spent an unknown time on the prompt of the aborted request.
+            # The aborted request may have delayed other requests, so discard their latency samples.
             self._unseen_s = max(self._unseen_s, now)
         elif flight.timed:
-            # A request that ended with its first token has no decode time to sample.
+            # Record the decode time only if the response had more than one token.
             if flight.steps or flight.stepped_s > flight.first_s:
                 flight.learner.decoded(now - flight.first_s)
         elif (
@@ -138,11 +139,11 @@ class Queue:
         self._last_s, self._unseen_s, self._burst = now, max(self._unseen_s, now), None
 
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
-        """Predicts how long a new prompt would wait before the engine starts on it.
+        """Predicts how long a new prompt would wait in this engine's queue.
 
-        The wait includes the predicted remaining time of the queued prefills. If those have overrun
-        the prediction by t seconds, they are assumed to need t seconds more. Each waiting prompt
-        that bypassed this conductor adds `usual_s`.
+        The wait includes the remaining time of the queued prefills. Prefills that are already t
+        seconds late are assumed to need another t seconds. Prompts sent directly to the engine have
+        unknown lengths, so each counts as `usual_s` seconds.
         """
         requests = len(self.flights) + self.others_running
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)

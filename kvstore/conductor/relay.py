@@ -23,7 +23,7 @@ from kvstore.daemon.log import Log
 
 # The current request's sequence number labels its lines in the `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# These failures change an engine's health at once; other kinds may not be the engine's fault.
+# Only these failures change an engine's health at once, since the others may not be its fault.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -76,7 +76,7 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            # A successful request without a body, such as a GET, does not prove inference works.
+            # Count only requests with a body, as a successful GET does not exercise the model.
             elif body:
                 engine.health.count_answer()
                 self._blame(failures)
@@ -84,8 +84,8 @@ class Relay:
             return answer
 
     def _blame(self, failures: FailedAttempts) -> None:
-        """Penalises the engines on which a request failed before it succeeded elsewhere. The
-        success shows that the request itself was valid.
+        """Penalises the engines that failed this request. Another engine has now served it, so the
+        request itself was not at fault.
         """
         for engine in failures.reached:
             if engine.health.count_strike():
@@ -133,7 +133,7 @@ class Relay:
         self._figures.counts["failed"] += 1
         answer = _last_word(failures)
         if failures.exhausted:
-            # Without this header, OpenAI's clients would retry the request twice.
+            # Tell OpenAI's client libraries not to retry, since the conductor already has.
             answer.headers["x-should-retry"] = "false"
             reasons = [f"{engine.url}: {error}" for engine, error in failures.errors.items()]
             fields = {"client": request.remote, "path": request.path, "failed": "; ".join(reasons)}
@@ -148,7 +148,7 @@ class Relay:
 
 
 def _last_word(failures: FailedAttempts) -> web.Response:
-    """Returns the last relevant error response from an engine, or else builds a 502 or 503."""
+    """Picks an engine's error response to return to the client, or else builds a 502 or 503."""
     errors, reached = list(failures.errors.values()), len(failures.reached)
     for error in reversed(errors):
         if error.answer is not None and (error.reached or not failures.exhausted):
@@ -163,9 +163,7 @@ def _last_word(failures: FailedAttempts) -> web.Response:
 
 
 def shared_headers(page: Page) -> Headers:
-    """Returns the headers (such as CORS) to copy from one engine's response when the responses of
-    several engines are merged.
-    """
+    """Returns the engine's headers, such as CORS, that remain valid if the body is replaced."""
     return [each for each in page.headers if each[0].lower() not in ("content-type", "etag")]
 
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# An instance copies a remote cached prefix that is more than this many times as long as its own.
-# The exact threshold matters little: values from 1 to 8 perform within a few percent.
+# An instance copies a cached prefix from a peer if peer length / local length exceeds this ratio.
+# Performance varies by only a few percent for balancing thresholds from 1 to 8.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 
@@ -33,13 +33,13 @@ class Route:
     """Describes how one instance would prefill a prompt, and the predicted TTFT."""
 
     instance: int
-    # This count includes the blocks that must first be copied from another instance.
+    # `cached_blocks` counts both local cache hits and blocks copied from another instance.
     cached_blocks: int
-    # Missing prefix blocks are copied from this instance; None means that nothing is copied.
+    # `source` is the instance to copy the cached prefix from, or None if no copy is needed.
     source: int | None
     ttft_s: float
     prefill_s: float  # This is the part of the predicted TTFT that is spent on the prefill itself.
-    # This many of the cached blocks must first be copied from another instance.
+    # `copied_blocks` is the number of blocks to copy from another instance before the prefill.
     copied_blocks: int = 0
 
 
@@ -87,9 +87,9 @@ def expect(
 ) -> list[Route]:
     """Predicts the cache hits and TTFT of the prompt on each candidate instance.
 
-    Under the kvcache_centric policy, a candidate first copies another instance's cached prefix if
-    that prefix is more than `balancing_threshold` times as long as its own. Popular prefixes thus
-    spread to more instances.
+    The kvcache_centric policy lets an instance copy a cached prefix from a peer, which spreads
+    popular prefixes. It copies if the peer's prefix length exceeds `balancing_threshold` times the
+    local prefix length.
     """
     if router == "kvcache_centric":
         return _kvcache_centric(prompt, candidates, cost, balancing_threshold)
@@ -108,10 +108,7 @@ def _local(
 def _kvcache_centric(
     prompt: Prompt, candidates: Sequence[Candidate], cost: CostModel, threshold: float
 ) -> list[Route]:
-    """Returns each candidate's route under Mooncake's Algorithm 1.
-
-    A candidate without any cached blocks always copies the prefix if another candidate has one.
-    """
+    """Predicts the cache hits and TTFT on each instance, using Mooncake's Algorithm 1."""
     best = max(candidate.own_blocks for candidate in candidates)
     holder = next(i for i, each in enumerate(candidates) if each.own_blocks == best)
     best_prefill_s = prompt.prefill(cost, best)

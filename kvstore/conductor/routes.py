@@ -14,7 +14,7 @@ MESSAGES: Final = "/v1/messages"
 # Requests to these routes get cache-aware routing, and can be disaggregated.
 SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
 
-# The following routes run only a prefill, which would stall the streams of a decode engine.
+# These prefill-only routes avoid decode engines, where a prefill would stall the running streams.
 PREFILL_ONLY: Final = (
     "/classify",
     "/encode",

@@ -25,7 +25,7 @@ _NUMBER_MAX: Final = 1 << 53
 _SEPARATORS: Final = ",;\t| "
 # This pattern matches ambiguous numbers such as 1.024, whose dot could be a thousands separator.
 _EITHER_WAY: Final = re.compile(r"\+?[1-9]\d{0,2}[.,]\d{3}")
-# `_NUMBERS` maps each decimal mark to a pattern for numbers, with optional thousands separators.
+# `_NUMBERS` has two regexes: one for numbers like 1,234.5 and one for numbers like 1.234,5.
 _NUMBERS: Final = {
     mark: re.compile(
         rf"[+-]?(?=[{mark}]?\d)(?:\d*|[1-9]\d{{0,2}}(?:[{group}_'\u2019\s]\d{{3}})+)"
@@ -187,7 +187,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
         for cell in row:
             if len(readings := _readings(cell.text)) == 1:
                 proofs.setdefault(readings[0], cell)
-        # No timing reaches 1000 s, so a "." or "," in the seconds column is the decimal mark.
+        # A time such as 1,250 must mean 1.25 s, because no real sample takes over 1000 s.
         if _EITHER_WAY.fullmatch(row[-1].text):
             proofs.setdefault(row[-1].text[-4], row[-1])
     if len(proofs) > 1:
@@ -199,7 +199,7 @@ def _decimal_mark(rows: list[list[_Cell]], separator: str) -> str:
     mark = next(iter(proofs), "." if separator == "," else "")
     for cell in (cell for row in rows for cell in row[:-1] if _EITHER_WAY.fullmatch(cell.text)):
         whole, fraction = cell.text[:-4], cell.text[-3:]
-        # Counts are usually integers, so a count such as 1.024 was probably meant as 1024.
+        # Reject a count such as 1.024, because the user probably meant 1024.
         if not mark or (cell.text[-4] == mark and fraction != "000"):
             raise cell.refuse(
                 f"{cell.text} is ambiguous; write {whole}{fraction} or "

@@ -61,7 +61,8 @@ class EngineMetrics:
     waiting: int = 0
     identity: Identity | None = None
     generated: float | None = None  # The engine has generated this many tokens since it started.
-    started_s: float | None = None  # The process start time is measured on the engine's clock.
+    # `started_s` is the start time of the engine's process, according to the engine's own clock.
+    started_s: float | None = None
     asleep: bool = False
 
     def restarted_since(self, earlier: EngineMetrics) -> bool:

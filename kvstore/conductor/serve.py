@@ -49,9 +49,9 @@ from kvstore.errors import InvalidArgument
 STALLED_S: Final = 60.0  # A client that accepts no data for this long is disconnected.
 # The connect timeout is generous, because a burst of long prompts can stall the event loop.
 CONNECT_S: Final = 5.0
-# Idle connections expire before the engine's 5 s keep-alive, so none is reused just as it closes.
+# Engines close idle connections after 5 s. The proxy closes them sooner, to avoid racing with that.
 KEPT_S: Final = 2.0
-# The proxy remembers which engine stores each /v1/responses result, for this many recent results.
+# The map from response id to engine keeps at most this many entries.
 REMEMBERED_RESPONSES: Final = 1 << 16
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -68,7 +68,7 @@ class Proxy:
         self._options, self._log, self._clock = options, log, clock
         conductor = Conductor(
             ConductorOptions(
-                prefill_instances=1,  # The scheduler grows as engines are discovered.
+                prefill_instances=1,  # More instances are added as engines are discovered.
                 decode_instances=1,
                 router=options.router,
                 admission=options.admission,
@@ -239,7 +239,8 @@ class Proxy:
         pages = [page for page in pages if page.status == 200]
         lists = [read_models(page.body) for page in pages]
         if not any(each is not None for each in lists):
-            return await self._pass_on(request)  # The client gets an engine's own error response.
+            # No engine listed its models, so forward the request to show the client the error.
+            return await self._pass_on(request)
         cards = {name: card for each in lists for name, card in (each or {}).items()}
         joined = {"object": "list", "data": list(cards.values())}
         return web.json_response(joined, headers=shared_headers(pages[0]))
@@ -248,7 +249,7 @@ class Proxy:
         return await broadcast(self.fleet, self._relay, request)
 
     async def _pass_on(self, request: web.Request) -> web.StreamResponse:
-        """Forwards a request that is not routed by cache to the least busy eligible engine."""
+        """Forwards a request to the least busy eligible engine, without cache-aware routing."""
         body, failures = await request.read(), FailedAttempts()
         avoid = "decode" if request.path in PREFILL_ONLY else "prefill"
         while not failures.exhausted:

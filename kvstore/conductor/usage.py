@@ -14,7 +14,7 @@ from typing import Any, Final
 
 # OpenAI's routes report cached tokens inside these fields of `usage`.
 _DETAILS: Final = ("prompt_tokens_details", "input_tokens_details")
-# /v1/messages divides the prompt's tokens among these two fields and `input_tokens`.
+# In /v1/messages usage, the prompt length is the sum of these two fields and `input_tokens`.
 _CACHE_SHARES: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 # This field of `kv_transfer_params` overrides the cached token count that vLLM reports in `usage`.
 REMOTE_CACHED: Final = "remote_prefill_cached_tokens"
@@ -31,10 +31,10 @@ def usage_of(answer: Any) -> Usage | None:
 
 
 def counts_first_choice(body: dict[str, Any]) -> bool:
-    """Returns whether vLLM takes this request's `usage` from the first of its `n` completions.
+    """Returns whether vLLM reports this request's cached tokens from its first completion.
 
-    Later completions hit the KV that the first has just computed, so only the first shows what was
-    cached before the request arrived.
+    With n > 1, the other completions overstate the cache hits, because they reuse the KV that the
+    first completion has just computed.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 
@@ -45,9 +45,10 @@ def _prompt_tokens(usage: Usage) -> int:
 
 
 def _corrections(decode: Usage, prefill: Usage) -> Usage:
-    """Returns the fields to overwrite in the decode engine's usage.
+    """Returns the prefill engine's cached-token counts, which replace the decode engine's.
 
-    Returns no fields if the engines' prompt lengths differ, as after server-side tool calls.
+    Returns an empty dict if the two engines saw different prompt lengths, which happens after a
+    server-side tool call.
     """
     if _prompt_tokens(decode) != _prompt_tokens(prefill):
         return {}
@@ -57,7 +58,7 @@ def _corrections(decode: Usage, prefill: Usage) -> Usage:
     found = {}
     for name in _DETAILS:
         own, true = decode.get(name), prefill.get(name)
-        # Null token counts are not copied, because a streamed `usage` omits null fields.
+        # Skip null token counts, because vLLM leaves them out of a streamed `usage` object.
         if isinstance(own, dict) and isinstance(true, dict):
             found[name] = own | {key: count for key, count in true.items() if count is not None}
     return found

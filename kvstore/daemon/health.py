@@ -17,8 +17,9 @@ from kvstore.text import listed
 
 
 class Cause(NamedTuple):
-    """A kind of health problem, with its impact (`cost`), remedy and Prometheus alert. A problem is
-    reported only after it has lasted `hold_s`, since some occur briefly in a healthy cluster.
+    """Describes one kind of health problem: its impact, its remedy and its Prometheus alert.
+
+    A problem must last `hold_s` seconds before it is reported, which filters out brief glitches.
     """
 
     what: str
@@ -124,9 +125,10 @@ CAUSES: Final = {  # The causes are ordered from most to least severe.
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A health problem of the daemon at address `subject`, or of the whole cluster if `subject` is
-    empty. The message texts are included so that an older tool can display a cause that only a
-    newer master knows.
+    """Describes one health problem. `subject` is the affected daemon's address, or "" for the whole
+    cluster.
+
+    A problem carries its own message text, so that an old CLI can display new kinds of problems.
     """
 
     cause: str
@@ -142,8 +144,8 @@ class Problem:
 class MasterStatus:
     """The status of one master of a cluster.
 
-    `version` is empty if unknown. The `behind` flag is set if more nodes report to another master
-    than to this one. The `state_up` flag is set if this master can access etcd or its state file.
+    `version` is empty if unknown. The `behind` flag is set if another master sees more nodes. The
+    `state_up` flag is set if this master can access etcd or its state file.
     """
 
     address: str
@@ -252,9 +254,7 @@ def headline(problems: Sequence[Problem]) -> str:
 
 
 def by_cause(problems: Sequence[Problem]) -> Iterator[tuple[str, Problem]]:
-    """Groups sorted problems by cause. For each group, yields a sentence that gives the duration
-    and the affected daemons, together with the group's first problem.
-    """
+    """Groups sorted health problems by cause, and yields (summary, first problem) per group."""
     for _, group in groupby(problems, lambda each: each.cause):
         same = list(group)
         names = [

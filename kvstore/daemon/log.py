@@ -24,10 +24,10 @@ class Log:
         self._session_lines = 0
 
     def write_events(self, events: Iterable[tuple[str, str, Mapping[str, object]]]) -> None:
-        """Logs a server's events. Routine session events are rate-limited, and the number of
-        skipped events is logged when the period ends.
+        """Logs a server's events, with a rate limit on routine session events.
 
-        Call this from one thread only, and also while idle, so that the end of a period is noticed.
+        Call this regularly even if there are no events, so that the count of suppressed events gets
+        logged. Call it from one thread only.
         """
         if time.monotonic() - self._period_began_s >= SESSION_PERIOD_S:
             if (rest := self._session_lines - SESSION_LINES_MAX) > 0:
@@ -45,7 +45,7 @@ class Log:
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event, "time": now}
-            # The standard keys are merged twice, so that they come first and cannot be overwritten.
+            # `head` is unpacked twice: to put its keys first, and so `fields` cannot override them.
             line = json.dumps({**head, **fields, **head}, default=str)
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())

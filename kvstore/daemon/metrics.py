@@ -30,7 +30,7 @@ from kvstore.daemon.log import Log
 from kvstore.demand import TIERS, Demand
 from kvstore.errors import CannotListen
 
-# Node metrics are named after the fields of `Usage` and `Server.counts()` that supply the values.
+# Each metric name matches a field of `Usage` or a key of `Server.counts()`.
 NODE_GAUGES: Final = {
     "pool_bytes": "Size of the DRAM pool",
     "capacity_bytes": "Bytes of the pool that are populated so far",
@@ -136,8 +136,7 @@ def node_figures(
 ) -> Iterator[Metric]:
     """Yields a node's metrics.
 
-    `state` is the result of `Server.pool_state()`. Its gauges are left out if `eviction_age_s` is
-    None, as on a node without a master.
+    `state` is the result of `Server.pool_state()`. It is not exported if the node has no master.
     """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():
@@ -194,10 +193,10 @@ def master_figures(
     sums: Mapping[str, int],
     states: Mapping[str, Mapping[str, Any]] | None = None,
 ) -> Iterator[Metric]:
-    """Yields a master's metrics about its nodes, its index and prefix matches.
+    """Yields a master's metrics about its nodes, its index and prefix lookups.
 
-    Each of `nodes` has an `address` and the attributes in MEMBER_GAUGES. `states` maps a node's
-    address to its values for POOL_GAUGES.
+    Each node object must have an `address` and the attributes named in MEMBER_GAUGES. `states` maps
+    a node's address to its values for POOL_GAUGES.
     """
     members = list(nodes)
     for name, words in MEMBER_GAUGES.items():
@@ -322,9 +321,7 @@ def tenant_figures(summary: Mapping[str, Any]) -> Iterator[Metric]:
 
 
 def demand_figures(demand: Demand) -> Iterator[Metric]:
-    """Yields hit, miss and eviction policy metrics for the prefix matches that this master or
-    standalone node has served.
-    """
+    """Yields a server's metrics on cache hits, cache misses and the eviction policy."""
     yield _sums("kvstore_prompt_tokens", PROMPT_TOKENS, ["source"], demand.prompt_tokens.items())
     yield _sums("kvstore_hit_tokens", HIT_TOKENS, ["tier"], demand.hit_tokens.items())
     yield _sums("kvstore_missed_tokens", MISSED_TOKENS, ["cause"], demand.missed_tokens.items())
@@ -382,7 +379,7 @@ def _sums(name: str, words: str, labels: list[str], rows: Iterable[Sequence[Any]
 
 
 def slow_figure(slow: Mapping[str, bool]) -> Metric:
-    """Returns a master's gauge of which nodes clients find slow. `slow` is keyed by address."""
+    """Returns a per-node gauge that is 1 if clients have reported the node as slow."""
     words = "1: clients have found the node slow in the last 30 s, and avoid it"
     family = GaugeMetricFamily("kvstore_member_slow", words, labels=["node"])
     for address, is_slow in slow.items():
@@ -409,7 +406,7 @@ class _Figures(Collector):
 
 @dataclass(frozen=True, slots=True)
 class Private:
-    """Callbacks for the HTTP content that reveals tenant names and therefore needs authorization.
+    """Holds the callbacks for HTTP content that needs authorization because it shows tenant names.
 
     The `read` callback returns the per-tenant metrics. The `page` callback renders the status page,
     with or without tenant names.

@@ -35,9 +35,10 @@ from kvstore.spec import BlockSpec
 TRANSPORTS: Final = ("local", "shm", "tcp", "ucx")
 OPERATIONS: Final = ("put", "get")
 TIMEOUT_S: Final = 10.0  # Each store call has this timeout.
-# The TCP baseline sends large chunks, because GIL contention halves its speed with smaller ones.
+# The TCP baseline sends large chunks, because small chunks lose half the speed to GIL contention.
 STREAM_PIECE: Final = 4 << 20
-POISON: Final = 0xA5  # Read buffers are preset to this byte, so that unwritten bytes show up.
+# Buffers are filled with this byte before each read, so that an incomplete read is detected.
+POISON: Final = 0xA5
 REMOVE_KEYS: Final = 4096  # One `remove` call takes at most this many keys.
 
 Order = npt.NDArray[np.int64]
@@ -120,11 +121,11 @@ class TransferFigures:
     operation: str
     gb_per_s: float
     base: str  # The baseline for comparison is "memcpy" or "loopback".
-    # `ratio` is the throughput divided by the baseline's throughput in the same round.
+    # `ratio` is the store's throughput relative to the memcpy or loopback baseline.
     ratio: float
     call: Percentiles
     client_cpu_s_per_gb: float
-    # The node's CPU time is None unless the benchmark started a node for this transport.
+    # The node's CPU time is measured only if the benchmark itself started the node process.
     node_cpu_s_per_gb: float | None
 
 
@@ -175,7 +176,7 @@ class _Timings:
 
 @dataclass(slots=True)
 class _Route:
-    """Holds a store that is opened over one transport, and its timings for each operation."""
+    """Holds the store client and the measured timings for one transport."""
 
     transport: str
     store: kvstore.Store
@@ -218,8 +219,8 @@ def measure(
 
 
 def spec_of(block_bytes: int) -> BlockSpec:
-    """Returns the benchmark's BlockSpec. Every invocation with this block size uses the same
-    namespace, because a node supports only a limited number of namespaces.
+    """Returns the benchmark's BlockSpec. Repeated runs reuse one namespace, so that they do not
+    exhaust the node's limit on namespaces.
     """
     return BlockSpec(model="kvstore bench", block_bytes=block_bytes)
 
@@ -329,7 +330,7 @@ class _Bench:
         return time.perf_counter() - began
 
     def remove(self, store: kvstore.Store) -> None:
-        """Removes the benchmark's blocks, because a put skips blocks that are already stored."""
+        """Removes the benchmark's blocks, so that the next put does not skip them as duplicates."""
         for first in range(0, len(self.keys), REMOVE_KEYS):
             store.remove(self.keys[first : first + REMOVE_KEYS])
 
@@ -358,7 +359,7 @@ class _Bench:
         bases: dict[str, float],
         counted: bool,
     ) -> None:
-        # chain=False tells the store that these shuffled blocks are not one prompt's prefix.
+        # The blocks are unrelated, so chain=False stops the store from treating them as one prompt.
         options = {"chain": False} if operation == "put" else {}
         order = self.rng.permutation(self.options.blocks)
         threads = self.options.threads

@@ -19,7 +19,7 @@ from kvstore.types import Status
 Uint8Array = npt.NDArray[np.uint8]
 Uint64Array = npt.NDArray[np.uint64]
 
-# Successive words of test data differ by this constant, which is odd so that no word repeats.
+# Test data is a 64-bit counter with this increment. An odd increment ensures that no value repeats.
 _STEP: Final = 0x9E3779B97F4A7C15
 _PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
 _PIECE_ROWS_WORDS: Final = 32_768  # A 256 KiB scratch buffer stays in the CPU's L2 cache.
@@ -43,7 +43,8 @@ class Difference:
 def make_payload(
     ids: npt.ArrayLike, block_bytes: int, *, generation: int = 0, out: Uint8Array | None = None
 ) -> Uint8Array:
-    """Generates test data for n block ids below 2^64, as uint8 of shape (n, block_bytes).
+    """Generates test data as a uint8 array of shape (len(ids), block_bytes). Ids must fit in 64
+    bits.
 
     Every 64-bit word depends on the block id, the word's position and the seed `generation`. A
     reader can therefore detect a swapped, shifted, truncated or zeroed block.
@@ -98,9 +99,9 @@ def first_difference(got: Uint8Array, block_id: int, *, generation: int = 0) -> 
 
 
 def _mix(ids: npt.ArrayLike, generation: int, block_bytes: int) -> Uint64Array:
-    """Returns a 64-bit seed for each id, mixed by the bijective finaliser of SplitMix64.
+    """Hashes each block id to a distinct 64-bit seed, using SplitMix64.
 
-    The block size is mixed in, so that a truncated block does not pass as a valid shorter one.
+    The seed also depends on the block size, so that a truncated block fails verification.
     """
     if block_bytes < 1:
         raise InvalidArgument(f"block_bytes must be at least 1, not {block_bytes}")
@@ -140,7 +141,7 @@ def _pieces(mixed: Uint64Array, block_bytes: int) -> Iterator[tuple[slice, slice
 
 
 class OrphanCounter:
-    """Counts how often a block was evicted while the next block of its prompt was still stored.
+    """Counts evictions from the middle of a cached prefix, which make the later blocks unreachable.
 
     The caller reports every put and eviction in order, so the count is independent of the store's
     own bookkeeping.
@@ -148,13 +149,13 @@ class OrphanCounter:
 
     def __init__(self) -> None:
         self.orphaned = 0
-        # `_held` maps each stored key to its parent's key, or to b"" for a prompt's first block.
+        # `_held` maps each stored block's key to the previous key in its prompt, or to b"" if none.
         self._held: dict[bytes, bytes] = {}
-        # `_num_children` counts the stored children of each key.
+        # For each block, `_num_children` counts the stored blocks that directly follow it.
         self._num_children: Counter[bytes] = Counter()
 
     def stored(self, chain: Sequence[bytes], first: int, statuses: Iterable[Status]) -> None:
-        """Records a put of a prompt's blocks from index `first` on, given each block's status."""
+        """Records which blocks a put has stored. `statuses` has the results for `chain[first:]`."""
         for place, status in enumerate(statuses, first):
             if status is Status.OK:
                 parent = chain[place - 1] if place else b""

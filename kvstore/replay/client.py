@@ -43,8 +43,9 @@ from kvstore.spec import BlockSpec
 from kvstore.types import Status
 
 SAVED_BY: Final = A800_LLAMA_70B  # This cost model converts cache hits into saved GPU time.
-POISON: Final = 0xA5  # Read buffers are preset to this byte, so that unwritten bytes show up.
-MISMATCHES_MAX: Final = 10  # A report details this many corrupt blocks, but counts all wrong bytes.
+# Buffers are filled with this byte before each read, so that an incomplete read is detected.
+POISON: Final = 0xA5
+MISMATCHES_MAX: Final = 10  # A report lists at most this many corrupt blocks.
 SETTLE_TIMEOUT_S: Final = 30.0
 # The timeout of a call to a node is generous, because many clients may compete for few CPUs.
 CALL_TIMEOUT_S: Final = 30.0
@@ -72,7 +73,8 @@ class Work:
     generation: int  # This number seeds the test data that is written to the blocks.
     settle: bool  # If True, each request first waits for background eviction to catch up.
     chain_blocks_max: int
-    salt: str  # This namespace salt, in hex, keeps replays on one node from sharing blocks.
+    # This hex salt gives each replay its own namespace, so that replays never share blocks.
+    salt: str
     replicas: int = 1
     block_tokens: int = BLOCK_TOKENS
 
@@ -226,7 +228,7 @@ class Client:
         generation = self.work.generation
         for wrong in check_payload(got, ids, generation=generation).tolist():
             difference = first_difference(got[wrong], int(ids[wrong]), generation=generation)
-            assert difference is not None  # `check_payload` has just found a difference.
+            assert difference is not None
             self.tally.wrong_bytes += difference.wrong_bytes
             if len(self.tally.mismatches) < MISMATCHES_MAX:
                 found = Mismatch(index, wrong, int(ids[wrong]), *astuple(difference))

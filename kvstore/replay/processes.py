@@ -37,7 +37,7 @@ from kvstore.replay.replay import (
 )
 from kvstore.replay.workload import Request, summarize
 
-# A dead node's blocks are re-replicated after this delay; the default is too long for a replay.
+# Replays are short, so the master re-replicates a dead node's blocks sooner than by default.
 REPAIR_S: Final = 1.5
 START_TIMEOUT_S: Final = 30.0
 STOP_TIMEOUT_S: Final = 10.0
@@ -133,7 +133,7 @@ def running(name: str, folder: Path, module: str, *arguments: str) -> Iterator[C
 def _secret(folder: Path) -> Iterator[tuple[bytes, tuple[str, ...]]]:
     """Writes a new token to a temporary file, and yields the token and the server's flags."""
     token = secrets.token_hex(32)
-    # The file name is unique, because a server that is still running rereads its own token file.
+    # Use a unique file name, to avoid overwriting the token of another running server.
     token_file = folder / f"token-{secrets.token_hex(4)}"
     token_file.touch(mode=0o600)
     token_file.write_text(token)
@@ -306,7 +306,9 @@ class _Run:
         self.start_s = 0.0
 
     def start(self, address: NodeAddress, work: Work, dealt: list[list[Task]]) -> None:
-        """Sends each client its tasks. A client reads them all before it writes anything."""
+        """Sends each client its tasks. The pipes cannot deadlock, because a client reads all of its
+        tasks before it writes any output.
+        """
         setup = {"address": address.address, "token": address.token.hex(), "work": asdict(work)}
         for client, tasks in zip(self.clients, dealt, strict=True):
             client.write([setup, *map(astuple, tasks), None])

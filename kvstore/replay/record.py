@@ -26,10 +26,11 @@ PROMPT_TOKENS_MAX: Final = 1 << 24
 
 
 class Recording:
-    """Yields the servers' prefix lookups as requests in time order, until `over()` is true.
+    """Polls the servers for their prefix lookups, and yields them as trace requests in time order.
 
-    `lost` counts the lookups that overflowed a server's buffer or had an implausible length. A
-    server that fails during the recording is retried, and `warn` is called once per outage.
+    Recording stops when the `over` callback returns True. The `lost` attribute counts lookups
+    dropped due to a full buffer or an invalid length. A failed server is retried, with one warning
+    per outage.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # Lookups newer than this poll must wait, as another server may yet report earlier ones.
+            # To keep time order across servers, yield only lookups from before this poll started.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)
@@ -100,8 +101,8 @@ class Recording:
     def _request(self, at_s: float, block_tokens: int, hashes: bytes) -> Request:
         """Converts a recorded prefix lookup to a trace request with 512-token blocks.
 
-        The store may use another block size. A trace block's id is therefore derived from the
-        position of its last token, and the hash of the store block that contains that token.
+        The store's block size may differ from 512. Each trace block is therefore identified by
+        where it ends: the token position, and the store's block hash at that position.
         """
         names = np.frombuffer(hashes, "<u8")
         tokens = len(names) * block_tokens

@@ -38,7 +38,7 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# To avoid eviction, the store keeps just one block free; 0 would select the default reserve.
+# An unlimited cache needs no free-space reserve. The value is 1 because 0 means "use the default".
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
 # The SSD tier gets this much extra capacity, because it always keeps some of its space free.
@@ -51,15 +51,15 @@ NODES_MAX: Final = 64
 class ReplayOptions:
     """Configures a replay. The constructor raises InvalidArgument for invalid options."""
 
-    # Real KV blocks are larger than this default, but hit ratios do not depend on the byte size.
+    # Blocks are unrealistically small to save memory; their byte size does not affect hit ratios.
     block_bytes: int = 64 << 10
-    # Eviction trims the store to this many blocks before each lookup; 0 means unlimited.
+    # The cache capacity is enforced before each lookup. A capacity of 0 means unlimited.
     capacity_blocks: int = 0
     # Multiple clients run as separate processes, and all turns of a chat go to the same client.
     clients: int = 1
-    # The speed is in trace seconds per real second; 0 means as fast as possible.
+    # A speed of 2 replays the trace twice as fast as recorded; 0 means as fast as possible.
     speed: float = 0.0
-    # This number seeds the blocks' test data, so that different replays can write different bytes.
+    # `generation` is the seed for the blocks' test data.
     generation: int = 0
     nodes: int = 1  # Multiple nodes run as a cluster with a master.
     replicas: int = 1  # Each block is stored on this many nodes.
@@ -90,7 +90,7 @@ class ReplayOptions:
 
 @dataclass(frozen=True, slots=True)
 class PoolSize:
-    """Describes a pool of `slots` blocks, of which eviction keeps `reserve_blocks` free."""
+    """Describes a DRAM pool by its total block slots, and the number that eviction keeps free."""
 
     dram_bytes: int
     slots: int
@@ -111,8 +111,8 @@ class Percentiles:
 class ReplayReport:
     """Holds the results of a replay. Hit ratios cover the whole trace, from a cold start.
 
-    Rates are in 10^9 bytes per second spent inside store calls, summed over the clients. `wall_s`
-    also includes generating and verifying the payloads.
+    Throughput is in GB/s, summed over the clients, and counts only the time inside store calls.
+    `wall_s` is the total elapsed time, including data generation and verification.
     """
 
     block_bytes: int
@@ -120,14 +120,14 @@ class ReplayReport:
     clients: int
     nodes: int
     replicas: int
-    node_killed: bool  # `node_killed` is True if a node was killed halfway through the requests.
+    node_killed: bool
     transport: str  # The transport is "local" for an embedded store, or "shm", "tcp" or "cluster".
     speed: float
     requests: int
     blocks: int
     distinct_blocks: int
     hit_blocks: int
-    ssd_blocks: int  # This many of the matched blocks were in the SSD tier.
+    ssd_blocks: int  # `ssd_blocks` counts the cache hits that were in the SSD tier.
     block_hit_ratio: float
     input_tokens: int
     hit_tokens: int
@@ -142,7 +142,7 @@ class ReplayReport:
     get: Percentiles
     put: Percentiles
     evictions: int
-    # This many blocks were evicted before their prompt's next block (in-process store only).
+    # `orphaned` counts evictions from the middle of a cached prefix. It is None for a remote store.
     orphaned: int | None
     blocks_left: int
     verified_bytes: int
@@ -151,10 +151,10 @@ class ReplayReport:
     unread_blocks: dict[str, int]
     unstored_blocks: dict[str, int]  # Blocks whose put failed are counted here by error status.
     mismatches: tuple[Mismatch, ...]
-    # `late_ms_max` is the worst lag behind the trace's schedule, or None at speed 0.
+    # `late_ms_max` is the longest delay in sending a request, or None if the replay is not paced.
     late_ms_max: float | None
     wall_s: float
-    # This many bytes were copied to restore the replicas of the killed node.
+    # `repaired_bytes` is the amount of data that was re-replicated after a node was killed.
     repaired_bytes: int = 0
     short_blocks: int = 0  # This many blocks were still under-replicated at the end.
 
@@ -169,11 +169,11 @@ class ReplayReport:
 
 
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
-    """Sizes a node's pool to fit the cache capacity, plus the longest prompt once for each client.
+    """Returns the size of a node's DRAM pool for a replay.
 
-    The pool is rounded up to a multiple of 2 MiB. Eviction is set to keep everything beyond
-    `capacity_blocks` free, so the rounding does not enlarge the cache. With unlimited capacity, all
-    distinct blocks fit and nothing is evicted.
+    The pool fits the requested cache capacity, plus headroom for each client to put the longest
+    prompt. Eviction keeps all space beyond the capacity free, so the extra space does not raise the
+    hit ratio. An unlimited cache gets room for every block of the trace.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
     # The capacity limit applies to the whole cluster, so each node gets an equal part.
@@ -204,8 +204,8 @@ def ssd_options(options: ReplayOptions, summary: TraceSummary) -> Iterator[dict[
 def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
     """Returns the send time of each request, in seconds from the start.
 
-    Trace timestamps are coarse, so requests with equal timestamps are spread evenly up to the next
-    timestamp instead of being sent in a burst. The last group reuses the previous interval.
+    Trace timestamps are coarse, so many requests share one. To avoid artificial bursts, such
+    requests are spread evenly over the time until the next timestamp.
     """
     start_ms = requests[0].timestamp_ms
     due: list[float] = []
@@ -228,11 +228,11 @@ def due_times_s(requests: Sequence[Request], speed: float) -> list[float]:
 
 
 def deal(requests: Sequence[Request], clients: int) -> list[list[int]]:
-    """Returns each client's request indices in order, keeping every chat on one client.
+    """Assigns the requests to clients, and returns a list of request indices for each client.
 
-    Traces have no chat ids. A request continues a chat if it contains the last full block of that
-    chat's latest request, and the longest such match wins. A new chat goes to the client with the
-    fewest blocks so far.
+    All turns of a chat go to the same client. Traces have no chat ids, so a request counts as a
+    chat's next turn if it extends that chat's latest prompt. A new chat goes to the least loaded
+    client.
     """
     dealt: list[list[int]] = [[] for _ in range(clients)]
     load = [0] * clients

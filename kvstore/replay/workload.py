@@ -43,7 +43,7 @@ class TraceSummary:
 
     @property
     def hit_ratio_max(self) -> float:
-        """Returns the block hit ratio of an unlimited cache, in which each block misses once."""
+        """Returns the block hit ratio that a cache of unlimited size would achieve."""
         return 1.0 - self.distinct_blocks / self.blocks if self.blocks else 0.0
 
 
@@ -128,9 +128,9 @@ class Workload:
     tool_own_tokens: int = 900  # A tool call adds this many unique tokens on average.
     tool_output_tokens: tuple[int, int] = (3, 50)
     system_prompts: int = 3  # All chats share this many distinct system prompts.
-    # A system prompt that is shorter than one block produces no shared blocks.
+    # Only full blocks are shared, so a system prompt shorter than one block gets no cache hits.
     system_prompt_tokens: tuple[int, int] = (400, 1_800)
-    # The number of concurrent chats sets the reuse distance between a chat's turns.
+    # With more concurrent chats, more requests arrive between two turns of the same chat.
     open_chats: int = 120
     first_tokens: int = 4_500  # A chat's first question has this mean length, including documents.
     turn_tokens: int = 1_200  # Each later question of a chat has this mean length.
@@ -229,7 +229,7 @@ class _Generator:
         self._name_full_blocks(prompt)
         if prompt.tokens % BLOCK_TOKENS == 0:
             return tuple(prompt.full_ids)
-        # A partial last block's id is never reused, because the next turn adds tokens to the block.
+        # A partial block gets a unique id, because its content will differ in the next chat turn.
         return (*prompt.full_ids, self._take_id())
 
     def _name_full_blocks(self, prompt: _Prompt) -> None:

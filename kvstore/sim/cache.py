@@ -20,8 +20,8 @@ from kvstore import _core
 from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request
 
-NEVER: Final = 1 << 40  # This value is the next-use index of a block that is never used again.
-# No prompt has this many blocks, so a block's position fits in the low bits of an eviction score.
+NEVER: Final = 1 << 40  # A block that is never used again gets this value as its time of next use.
+# This upper bound on blocks per prompt is used to pack (request, block position) into one integer.
 DEPTHS: Final = 1 << 20
 
 
@@ -33,7 +33,7 @@ class Cache(Protocol):
 
 
 # A rank function gives each block a score, and the block with the lowest score is evicted first.
-# A rank function takes a block's (use count, latest request, position in the prompt, next request).
+# A rank function takes a block's use count, last use, position in the prompt, and next use.
 Rank = Callable[[int, int, int, int], int]
 
 
@@ -53,8 +53,10 @@ def rank_lfu_plain(count: int, request: int, depth: int, _next: int) -> int:
 
 
 def rank_length_aware_plain(count: int, request: int, depth: int, _next: int) -> int:
-    """Evicts the least frequently used block. Ties go to blocks that are old or late in their
-    prompt, where one position in the prompt weighs as much as 100 requests of age.
+    """Evicts the least frequently used block.
+
+    Ties are broken by evicting the block with the highest value of age + 100 * depth. Age is the
+    number of requests since the block's last use, and depth is its position in the prompt.
     """
     return (count << 40) + request - 100 * depth
 
@@ -144,9 +146,8 @@ def hit_blocks(
 ) -> list[int]:
     """Replays a trace through one cache, and returns the number of blocks that each request hits.
 
-    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD. The
-    larger it is, the earlier the adaptive policy selects blocks for eviction. Raises
-    InvalidArgument for invalid arguments.
+    A capacity of 0 means unlimited. `ssd_share` is the fraction of the cache that is on SSD, which
+    matters only to the adaptive policy. Raises InvalidArgument for invalid arguments.
     """
     if capacity_blocks < 0 or not trace:
         raise InvalidArgument("a simulation needs requests, and capacities of 0 blocks or more")

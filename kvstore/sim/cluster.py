@@ -35,7 +35,7 @@ class Run:
     served: list[Served]
     loads: list[tuple[float, float]] = field(default_factory=list)
     copied_blocks: int = 0
-    # With emulated engine processes, this is the total time by which requests fell behind schedule.
+    # `late_s` is the total delay that a slow host added to the requests in `kvstore sim live`.
     late_s: float = 0.0
 
 
@@ -49,7 +49,7 @@ class _PrefillInstances:
         self.free_s = [0.0] * count
         self.sending_s = [0.0] * count
         self.receiving_s = [0.0] * count
-        # For each instance, `ready_s` maps a block to the time at which its prefill completes.
+        # `ready_s[instance][block]` is the time at which the block's KV will have been computed.
         self.ready_s: list[dict[int, float]] = [{} for _ in range(count)]
         self.copied_blocks = 0
 
@@ -109,7 +109,7 @@ def serve(
     engines = [Engine(options.cost) for _ in range(options.decode_instances)]
     decisions: dict[int, Decision] = {}
     run = Run(list(requests))
-    # An event is (time, tie-breaker, request, decode engine); the request is set if a prefill ends.
+    # Each event is a tuple of (time, sequence number, prefilled request or None, decode engine).
     events: list[tuple[float, int, Served | None, int]] = []
     arrivals = iter(requests)
     arrival = next(arrivals, None)

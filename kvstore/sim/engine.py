@@ -41,12 +41,12 @@ class Served:
     output_tokens: int
     keys: Sequence[int]
     cached_tokens: int = 0
-    prefill_s: float = 0.0  # The prefill took this much compute time.
+    prefill_s: float = 0.0  # `prefill_s` is the prefill's compute time, without queueing.
     first_token_s: float = -1.0
     finished_s: float = -1.0
-    tbt_s: float = 0.0  # The request's TBT is the mean of its slowest 10% of times between tokens.
+    tbt_s: float = 0.0  # `tbt_s` is the mean of the request's slowest 10% of inter-token latencies.
     refused: str | None = None
-    # This index into the engine's history of decode steps marks where the request began decoding.
+    # `first_step_run` is the index in `Engine._step_runs` at which this request began decoding.
     first_step_run: int = 0
 
     @property
@@ -69,7 +69,7 @@ class _StepRun:
     steps: int
     step_s: float
     began_s: float
-    waited_s: float  # Decoding was blocked by prefills for this long before these steps began.
+    waited_s: float  # `waited_s` is how long prefills delayed the first of these decode steps.
 
 
 class Engine:
@@ -88,17 +88,19 @@ class Engine:
         # This heap orders the decoding requests by the step at which they finish.
         self._running: list[tuple[int, int, Served]] = []
         self._context_tokens = 0
-        self._computed = 0  # A chunked prefill has computed this many tokens of the current prompt.
+        # `_computed` counts the tokens of the current prompt that chunked prefill has processed.
+        self._computed = 0
         # `_prompt_steps` is 1 while a prefill or prefill chunk is running, else 0.
         self._prompt_steps = 0
-        # This many decode steps were complete at the engine's last simulation event.
+        # `_step` counts the decode steps that have been simulated so far.
         self._step = 0
-        self._since_s = 0.0  # The engine's last simulation event happened at this time.
+        self._since_s = 0.0  # `_since_s` is the time of the engine's last simulation event.
         self._step_s = 0.0
-        # This many decode steps run between the engine's last simulation event and its next.
+        # `_steps` is the number of decode steps to run before the next simulation event.
         self._steps = 0
         self._step_runs: list[_StepRun] = []
-        self._waited_s = 0.0  # Prefills have taken this long since the last decode step.
+        # `_waited_s` is the time spent on prefills since the last decode step.
+        self._waited_s = 0.0
 
     @property
     def requests(self) -> int:
@@ -147,7 +149,7 @@ class Engine:
             self._waited_s += now - self._since_s
 
     def _slowest_gaps(self, request: Served) -> float:
-        """Returns the mean of a request's slowest 10% of times between tokens, or 0 if none."""
+        """Returns the mean of the request's slowest 10% of inter-token latencies."""
         gaps: list[tuple[float, int]] = []  # Each entry is (time between tokens, occurrences).
         for run in self._step_runs[request.first_step_run :]:
             waited_s = run.waited_s if gaps else run.began_s - request.first_token_s
@@ -165,7 +167,7 @@ class Engine:
         return total_s / max(1, wanted)
 
     def _interrupt(self, now: float) -> None:
-        """Moves the next wake-up to the end of the current step, unless a prefill is running."""
+        """Wakes the engine after its current decode step, so that it can pick up a new request."""
         if self.next_s == math.inf:
             self._steps = 0
             self.next_s = now
@@ -191,7 +193,9 @@ class Engine:
             self.next_s = math.inf
 
     def _begin_prompt(self, request: Served) -> float:
-        """Starts a prefill, or one chunk along with a decode step, and returns its duration."""
+        """Starts a prefill, and returns its duration. With chunked prefill, starts only the next
+        chunk, batched with one decode step.
+        """
         if self._mode == "chunked":
             self._steps = 1 if self._running else 0
             end = min(request.tokens, self._computed + CHUNK_TOKENS)

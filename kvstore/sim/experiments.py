@@ -24,7 +24,7 @@ from kvstore.sim.figures import Figures, Prompts, figures_of, highest_rates, sim
 from kvstore.text import read_toml
 
 LAYERS: Final = 80  # The 70B model in the Mooncake papers has this many layers.
-# This file name prefix marks traces that substitute for the Mooncake papers' unavailable ones.
+# Some traces of the Mooncake papers are unavailable. Their substitutes have this file name prefix.
 STAND_IN: Final = "standin_"
 # A result counts as reproduced only if its relative error from the paper is within this limit.
 NEAR: Final = 0.25
@@ -38,13 +38,13 @@ class Check:
 
     what: str
     figure: str
-    # If set, the checked value is a ratio, and this field names the metric in the denominator.
+    # If set, the checked metric is divided by the metric with this name.
     over: str = ""
     paper: float
     low: float = -math.inf
     high: float = math.inf
     stretch: bool = False  # A stretch goal is a result that has not been reproduced yet.
-    # If True, this value guided the experiment's setup, so the check is shown but not scored.
+    # If True, the simulation was set up to match the paper's value, so the check is not scored.
     picked: bool = False
 
 
@@ -73,7 +73,7 @@ class Experiment:
 
     name: str
     title: str
-    about: str  # This text explains the settings that the paper omits, and any fitted values.
+    about: str  # This text describes the settings that had to be assumed or fitted.
     kind: str
     runs: Mapping[str, Mapping[str, Any]]
     checks: Sequence[Check]
@@ -105,8 +105,8 @@ class Outcome:
     def reproduced(self) -> bool:
         """Returns whether the simulation reproduces the paper's value.
 
-        The result must pass a check that has both a lower and an upper bound, and its relative
-        error must be at most NEAR.
+        The relative error must be at most NEAR, and the value must be in the check's range. A
+        one-sided range confirms only a trend, so it never counts as a reproduction.
         """
         check = self.check
         two_sided = math.isfinite(check.low) and check.low != 0 and math.isfinite(check.high)
@@ -204,8 +204,7 @@ def _value(check: Check, figures: Figures) -> float:
 def _serve(experiment: Experiment, traces: Traces, seed: int) -> Figures:
     """Simulates a cluster for each configuration in the experiment, and returns the metrics.
 
-    A configuration has the settings for `simulate`, and may name its own trace. Only the random
-    router depends on the seed, so other configurations are simulated just once.
+    Only the random router uses the seed, so configurations with other routers run only for seed 0.
     """
     figures: Figures = {}
     for name, given in experiment.runs.items():
@@ -258,9 +257,7 @@ def _counts(experiment: Experiment, traces: Traces, _seed: int) -> Figures:
 
 
 def _layers(experiment: Experiment, _: Traces, _seed: int) -> Figures:
-    """Computes the latency that saving KV adds to a prefill, both when the KV is saved afterwards
-    and when saving overlaps the prefill layer by layer.
-    """
+    """Computes how much saving KV slows a prefill, with and without layer-wise overlap."""
     figures: Figures = {}
     for name, settings in experiment.runs.items():
         tokens = settings["tokens"]

@@ -104,11 +104,12 @@ class Prompts:
 def highest_rates(
     systems: Mapping[str, Mapping[str, Any]], prompts: Prompts, rates: Sequence[float], seed: int
 ) -> Figures:
-    """Finds the highest request rate that each system sustains, as Mooncake's arXiv report does.
+    """Finds the highest request rate at which each system meets the SLOs of Mooncake's arXiv
+    report.
 
-    P90 TTFT may rise to 10 times its baseline, and P90 TBT to 5 times. The baselines are measured
-    at the lowest rate and averaged over all systems. A system's `judged_by` setting can restrict
-    the test to TTFT or to TBT.
+    The limit for P90 TTFT is 10 times the baseline, and the limit for P90 TBT is 5 times. The
+    baseline is the systems' average latency at the lowest rate. A system's `judged_by` setting
+    selects which limits apply.
     """
     measured: dict[tuple[str, float], dict[str, float]] = {}
     for name, settings in systems.items():

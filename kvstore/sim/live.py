@@ -32,7 +32,7 @@ from kvstore.sim.live_engine import BLOCK_BYTES
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
 # A measurement is invalid if a slow host delays requests by more than this fraction of the TTFT.
 LATE_MAX: Final = 0.1
-# Few chats run concurrently, so that chats reach their second turn even in a short trace.
+# The number of concurrent chats is kept low, so that even a short trace has follow-up turns.
 OPEN_CHATS: Final = 20
 
 
@@ -69,7 +69,7 @@ class Compared:
     simulated_s: float
     cached_share: float  # This is the token hit ratio measured with real store nodes.
     copied_blocks: int
-    # On average, the host delayed a request this long by sending or prefilling it too slowly.
+    # `late_s` is the mean delay per request that was caused by a slow benchmark host.
     late_s: float
 
     @property
@@ -97,7 +97,7 @@ def compare(options: LiveOptions, progress: Callable[[], None] = lambda: None) -
                     seed=seed,
                 )
                 live = serve_live(requests_of(trace), settings, nodes, options.speed)
-                # The real nodes hold every block of the trace, so the simulated caches must too.
+                # Size the simulated caches so that they never evict, like the real store nodes.
                 room = summarize(trace).distinct_blocks
                 simulated = serve(requests_of(trace), settings, room)
                 found.append(

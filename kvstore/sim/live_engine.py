@@ -32,7 +32,7 @@ from kvstore.replay.checkers import check_payload, make_payload
 from kvstore.replay.workload import BLOCK_TOKENS
 from kvstore.spec import BlockSpec
 
-# The emulated engine stores small blocks, but sleeps as long as real 160 MiB blocks would take.
+# The emulated engine stores small blocks, and sleeps to imitate the latency of real 160 MiB blocks.
 BLOCK_BYTES: Final = 64 << 10
 # An engine waits at most this long for prefix blocks that another engine is still computing.
 WAIT_S: Final = 30.0
@@ -49,14 +49,14 @@ class LiveEngine:
     ) -> None:
         self._stores, self._own = stores, stores[number]
         self._cost, self._speed = cost, speed
-        # Intentional sleeps and waits are summed here, to tell them from delays of a slow host.
+        # `meant_s` is the total of intentional waits. Any further delay is due to a slow host.
         self.meant_s = 0.0
 
     def prefill(self, tokens: int, hash_ids: Sequence[int], source: int | None, want: int) -> Any:
         """Emulates a prefill, yields its cache hit counts, and then stores the new blocks.
 
-        If `source` names another node, blocks are first copied from there until the local prefix is
-        `want` blocks long.
+        If `source` is set, any missing blocks of the prefix `hash_ids[:want]` are first copied from
+        that node.
         """
         ids = np.array(hash_ids, dtype=np.uint64)
         held = self._own.match_prefix(keys_from_ids(self._own.spec, ids)).blocks
@@ -99,9 +99,7 @@ class LiveEngine:
             raise KvstoreError(f"a node did not take blocks: {result}")
 
     def _sleep(self, begun_s: float, took_s: float) -> None:
-        """Sleeps until an emulated operation ends. The operation began at the real time `begun_s`,
-        and takes `took_s` seconds of simulated time.
-        """
+        """Sleeps until `took_s` simulated seconds have passed since the real time `begun_s`."""
         self.meant_s += took_s / self._speed
         time.sleep(max(0.0, begun_s + took_s / self._speed - time.perf_counter()))
 

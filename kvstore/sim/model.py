@@ -20,7 +20,7 @@ LAYERS_MAX: Final = 1 << 16
 NUMBER_MAX: Final = 1 << 32
 BLOCK_ALIGN_TOKENS: Final = 16
 
-# This module's size rules are known to hold for these values of `model_type`.
+# The KV size formulas in this module are known to be correct for these model types.
 _KNOWN: Final = re.compile(
     r"llama|llama4_text|mistral|ministral3?|mixtral|phi3|olmo[23]|cohere2?|starcoder2|gpt_oss|"
     r"qwen[23](_moe)?|qwen(2|2_5|3)_vl(_moe)?(_text)?|qwen3_next|qwen3_5(_moe)?_text|"
@@ -42,7 +42,7 @@ _ATTENTION: Final = {
 _RECURRENT: Final = {"linear_attention", "mamba", "M"}
 _WITHOUT_KV: Final = {"mlp", "moe", "-", "E"}
 
-# Each KV dtype maps to (effective bits per element, bytes of quantisation scale per K or V head).
+# This table gives each KV dtype's bits per element, and its extra bytes per head for scale factors.
 _FORMATS: Final[dict[str, tuple[float, int]]] = {
     **{name: (8 * size, 0) for name, size in DTYPE_BYTES.items()},
     **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), (8, 0)),
@@ -61,7 +61,8 @@ class ModelBytes:
 
     token_bytes: int
     state_bytes: int = 0  # One snapshot of all recurrent layers' state has this size.
-    state_tokens: int = 0  # State snapshots are taken only at multiples of this many tokens.
+    # The state of recurrent layers is saved only at multiples of this many tokens.
+    state_tokens: int = 0
     warnings: tuple[str, ...] = ()
 
 
@@ -109,9 +110,9 @@ def model_bytes(model: ModelFiles, dtype: str = "auto") -> ModelBytes:
 
 
 def _check_architecture(config: _Config) -> list[str]:
-    """Returns a warning if the architecture is unknown.
+    """Returns a warning if the model's architecture is unknown, and standard attention is assumed.
 
-    Raises ValueError if counting its layers as ordinary attention would certainly be wrong.
+    Raises ValueError if the config shows that the KV is compressed or has unknown recurrent layers.
     """
     name = config.get("model_type")
     if config.get("compress_ratios"):
@@ -166,14 +167,14 @@ def _count(config: _Config, dtype: str, warnings: list[str]) -> ModelBytes:
                 )
     if not attention:
         raise ValueError("it has no attention layer")
-    # vLLM enlarges its blocks until one attention layer's page can hold one recurrent state.
+    # For hybrid models, vLLM raises the block size until an attention page fits a Mamba state.
     aligned = -(-max(states, default=0) // (max(attention) * BLOCK_ALIGN_TOKENS))
     said = tuple(dict.fromkeys(warnings))
     return ModelBytes(sum(attention), sum(states), aligned * BLOCK_ALIGN_TOKENS, said)
 
 
 def _layers(config: _Config) -> Iterator[tuple[str, _Config]]:
-    """Yields each layer's kind and effective config, skipping layers that reuse another's KV."""
+    """Yields the type and config of each layer that has its own KV cache or recurrent state."""
     kinds = _kinds(config)
     own = {int(index): each for index, each in (config.get("per_layer_config") or {}).items()}
     for index, kind in enumerate(kinds[: len(kinds) - (config.get("num_kv_shared_layers") or 0)]):
@@ -251,7 +252,7 @@ def _indexer_bytes(layer: _Config, index: int) -> int:
 
 
 def _state_bytes(layer: _Config, dtype: str) -> int:
-    """Returns the size of a recurrent layer's state: its convolution inputs and head matrices."""
+    """Returns the bytes of one recurrent layer's convolution state plus its SSM state."""
     number = layer.number
     # KV quantisation does not apply to recurrent states.
     own_bytes = 4 if dtype in ("float32", "float") else 2

@@ -43,14 +43,14 @@ class Size:
     filled: bool = True
     # This is the hit ratio with the alternative eviction policy, `Plan.other_policy`.
     other_hit_ratio: float | None = None
-    # These per-cache hit fractions are None unless the engines' own cache hits are known.
+    # These fields split the hit ratio between engine caches and the store. None means unknown.
     engine_share: float | None = None
     store_share: float | None = None
     other_store_share: float | None = None
 
     @property
     def added_share(self) -> float:
-        """Returns the share of prompt tokens that the store serves beyond the engines' caches.
+        """Returns the fraction of prompt tokens that miss the engines' caches but hit the store.
 
         If the engines' hits are unknown, returns the store's hit ratio as an upper bound.
         """
@@ -81,9 +81,10 @@ class Plan:
     period_s: float  # The observed traffic spans this long.
     # This warning is set if the predicted hit ratio disagrees with the measured one.
     doubt: str = ""
-    other_policy: str | None = None  # A trace is also replayed under this policy, for comparison.
+    # `other_policy` is a second eviction policy that is simulated for comparison.
+    other_policy: str | None = None
     trace_sample: int = 1  # One in every `trace_sample` blocks of the trace was replayed.
-    # If True, the store is also credited with hits that the engines' own caches would have served.
+    # If True, the store's hits include tokens that the engines also had in their own caches.
     includes_engine_hits: bool = True
     no_forecast: str = ""  # This text explains why `hourly_tokens` is None.
 
@@ -167,11 +168,10 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Estimates, for each store size, what fraction of prompt tokens the engines' own caches would
-    serve, and what fraction the store would.
+    """Estimates, for each store size, how cache hits divide between the engines and the store.
 
-    For the current size, the engines have reported both fractions. For other sizes, the store's
-    fraction follows the predicted change in hit ratio, ignoring hits that the engines serve anyway.
+    The engines' own hit ratio is measured, and is assumed not to depend on the store's size. The
+    store's share starts from its measured value, and changes with the predicted hit ratio.
     """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
@@ -199,9 +199,9 @@ def _hits(
 ) -> list[int]:
     """Returns how many blocks each request hits in a store with the given DRAM and SSD sizes.
 
-    Only the adaptive policy controls eviction from SSD, so other policies are simulated as LRU if
-    the SSD tier is larger than DRAM. A block that is read back into DRAM also stays on SSD, so the
-    estimated size of these duplicates is subtracted from the capacity.
+    Blocks that are in both tiers use space twice, so the simulated capacity is reduced to match. A
+    store that is mostly SSD is simulated as LRU, because the SSD tier ignores every eviction policy
+    except "adaptive".
     """
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)
@@ -229,9 +229,9 @@ def plan_of_trace(
 ) -> Plan:
     """Builds a capacity plan by replaying a trace at several store sizes.
 
-    `today` has the current (DRAM, SSD) bytes, or zeros. The engines' own caches are modelled as one
-    LRU cache of `engine_bytes`, which assumes perfect cache-aware routing. Pass `Trace.busy_s` as
-    `busy_s` if the requests come from a file.
+    The `today` argument is the store's current (DRAM, SSD) size in bytes, or zeros. The engines'
+    own caches are modelled as one LRU cache of `engine_bytes`, which assumes perfect cache-aware
+    routing. `busy_s` is the trace's duration without idle periods.
     """
     sample = Sample(trace)
     own = None if engine_bytes is None else _hits(sample, "lru", token_bytes, engine_bytes, 0)
@@ -268,9 +268,10 @@ def plan_of_trace(
 
 
 def token_bytes_in(trace: Sequence[Request], model: ModelBytes) -> int:
-    """Returns the stored bytes per token, including amortised snapshots of recurrent state.
+    """Returns the average number of bytes stored per token.
 
-    Each prompt stores one snapshot, at its last engine block boundary.
+    A hybrid model also stores one snapshot of its recurrent state per prompt. The size of these
+    snapshots is spread over all tokens.
     """
     if not model.state_bytes:
         return model.token_bytes

@@ -15,7 +15,7 @@ from kvstore.replay.workload import Request
 from kvstore.sim.cache import hit_blocks
 
 WHOLE_IDS_MAX: Final = 2_000_000
-# Sampling keeps at least this many blocks of an average prompt, to resolve its hits to within 1%.
+# The sample keeps at least this many blocks per average prompt, for a rounding error under 1%.
 PROMPT_BLOCKS_MIN: Final = 128
 
 
@@ -37,10 +37,10 @@ class Sample:
             self._unlimited = hit_blocks(trace, "lru", 0), hit_blocks(self._sampled, "lru", 0)
 
     def hit_blocks(self, policy: str, capacity_blocks: int, ssd_share: float) -> list[int]:
-        """Estimates the number of blocks that each request hits, by simulating only the sample.
+        """Estimates how many blocks each request hits, by simulating only a sample of the blocks.
 
-        For example, suppose a request hits 1000 blocks in an unlimited cache. If half of its
-        sampled hits are lost at this capacity, the estimate is 500.
+        The sample shows what fraction of a request's possible hits remain at this capacity. If that
+        is 50%, and an unlimited cache would give the request 1000 hits, the estimate is 500.
         """
         capacity = max(1, round(capacity_blocks / self.step))
         hits = hit_blocks(self._sampled, policy, capacity, ssd_share=ssd_share)

@@ -15,9 +15,9 @@ BLOCK_TOKENS_MAX: Final = 1 << 16
 def block_tokens_of(name: str, turns: Sequence[Turn], given: int | None) -> int:
     """Infers a trace's block size from each row's token count and number of block ids.
 
-    A file may give a prompt's partial last block an id or not, but must be consistent. If several
-    sizes fit, Mooncake's 512 is preferred, or else the only power of two among them. Raises
-    InvalidArgument if no size fits or the size remains ambiguous.
+    Trace formats differ in whether a partial last block has an id, so both conventions are tried.
+    If several sizes fit, 512 is preferred, and then a power of two. Raises InvalidArgument if no
+    single size can be chosen.
     """
     sizes = range(given, given + 1) if given else range(1, BLOCK_TOKENS_MAX + 1)
     with_partial = without = sizes

@@ -30,7 +30,7 @@ class _Run:
 
     parent: _Run | None
     depth: int
-    # The blocks on this edge of the prefix tree have consecutive ids, starting with this one.
+    # `first` is the id of the first block on this edge of the prefix tree.
     first: int
 
 
@@ -83,7 +83,7 @@ class Chain(Sequence[int]):
 
 
 def count_distinct(chains: Sequence[Iterable[int]]) -> int:
-    """Counts the distinct blocks in a trace's prompts, without unpacking compressed id lists."""
+    """Counts the distinct blocks in a trace's prompts."""
     read = [chain for chain in chains if isinstance(chain, Chain)]
     if len(read) < len(chains):
         return len(set(itertools.chain.from_iterable(chains)))
@@ -92,19 +92,21 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            # An earlier prompt used this edge of the prefix tree, so its ancestors are counted.
+            # Stop here, because the path up to the root was already counted for an earlier prompt.
             if before:
                 break
     return sum(used.values())
 
 
 class Chains:
-    """Numbers blocks from 0 in the order of their first use, so equal traffic gets equal ids."""
+    """Renumbers a trace's blocks from 0 in order of first use, so that the ids do not depend on the
+    file format.
+    """
 
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # A prefix tree edge is keyed by its parent block and the trace's id for its first block.
+        # `_forks` maps (parent block, next block's id in the file) to an edge of the prefix tree.
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
         # Each chat session maps to (id of its first block, blocks so far, tokens so far).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}
@@ -116,7 +118,7 @@ class Chains:
         """
         first_id, chain, tokens = self._sessions.get(turn.session, ((), Chain(None, 0), 0))
         ids = turn.ids or ()
-        # A row that starts with its session's first block is a whole prompt, not just a new turn.
+        # Append the row to the chat history, unless the row already starts with that history.
         if turn.adds and tokens and not (ids and ids[:1] == first_id):
             tokens += turn.input_length
         else:
@@ -127,7 +129,7 @@ class Chains:
             raise InvalidArgument(
                 f"{self._name}:{turn.line}: a prompt of over {CHAIN_BLOCKS_MAX} blocks"
             )
-        if num_blocks > len(chain):  # Blocks without an id in the file are treated as new.
+        if num_blocks > len(chain):  # Blocks that have no id in the trace file get new, unique ids.
             chain = Chain(self._append(chain.last_run, len(chain), num_blocks), num_blocks)
         if turn.session is not None:
             whole = Chain(chain.last_run, tokens // self._block_tokens)
@@ -135,10 +137,10 @@ class Chains:
         return tokens, chain
 
     def _follow(self, parent: int, ids: npt.NDArray[np.int64]) -> Chain:
-        """Looks a prompt up in the prefix tree, adds any missing blocks, and returns its `Chain`.
+        """Inserts a prompt into the prefix tree, and returns its renumbered block ids.
 
-        `ids` are the block ids as written in the trace file. The lookup starts below the tree node
-        `parent`. Negative values are roots: prompts under different roots never share blocks.
+        `ids` are the block ids from the trace file. `parent` is a negative number that selects the
+        tree's root. Prompts under different roots never share blocks.
         """
         run, depth, packed, width = None, 0, ids.tobytes(), ids.itemsize
         while depth < len(ids):

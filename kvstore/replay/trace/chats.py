@@ -70,7 +70,7 @@ def _parts(content: Any, role: str) -> list[Any]:
 def _rendered(part: Any) -> Any:
     """Returns the content of a message part that a chat template would render.
 
-    `cache_control` is dropped, because templates ignore it and clients move it between turns.
+    `cache_control` is dropped, because it is not part of the prompt and changes on every chat turn.
     """
     if not isinstance(part, dict):
         return part

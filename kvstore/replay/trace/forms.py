@@ -25,7 +25,7 @@ _TOKEN_FIELDS: Final = ("prompt_token_ids", "token_ids", "input_ids", "input_tok
 _CHAT_FIELDS: Final = ("messages", "conversations")
 _TEXT_FIELDS: Final = ("prompt", "text_input", "input", "text", "instruction")
 PROMPT_FIELDS: Final = (*BLOCK_FIELDS, *_TOKEN_FIELDS, *_CHAT_FIELDS, *_TEXT_FIELDS)
-# These fields can wrap the actual request, and are listed from the outermost to the innermost.
+# A log row may nest the request inside these fields, which are listed outermost first.
 _ENVELOPES: Final = ("request", "payload", "body", "dialog", "extra_body")
 COLUMNS: Final = (*PROMPT_FIELDS, *_ENVELOPES)
 NO_PROMPT_FIELD: Final = f"{NO_PREFIXES}; a row needs one of {', '.join(PROMPT_FIELDS)}"
@@ -40,7 +40,7 @@ _TIME_FIELDS: Final = {
     **dict.fromkeys(("timestamp", "time", "created", "created_at", "arrival_time"), ""),
 }
 _OUTPUT_FIELDS: Final = ("output_length", "output_len", "output_toks")
-# Each of these fields holds either the number of output tokens or a list of them.
+# Each of these fields holds either an output token count or a list of output tokens.
 _USAGE_FIELDS: Final = ("output_tokens", "completion_tokens")
 _REQUEST_FIELDS: Final = (
     *("max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens"),
@@ -49,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# If a row gives its prompt as block or token ids, its text fields are ignored without a warning.
+# These fields cause no "ignored field" warning in a row that already has block or token ids.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
@@ -63,18 +63,18 @@ class Turn:
     line: int = 0
     input_length: int
     output_length: int | None
-    # These are the file's ids for the prompt's blocks. With None, all blocks count as unique.
+    # `ids` has the block ids from the trace file. If it is None, the prompt shares no blocks.
     ids: Sequence[int] | None
     block_tokens: int = 0
     scope: int = 0  # Two requests can share blocks only if they have the same scope number.
     time: float | datetime | EitherDate | None = None
     is_time_assumed: bool = False
     unit: str = ""
-    # `usual_unit` is the format's default time unit, used unless the values look like Unix times.
+    # `usual_unit` is the trace format's default unit for relative timestamps.
     usual_unit: str = ""
     session: str | None = None
     delay: float | None = None  # The delay is measured from the session's previous turn.
-    # This is True if the row omits the chat history and has only new tokens, or None if unknown.
+    # `adds` is True if the row has only a chat turn's new tokens. None means unknown.
     adds: bool | None = False
 
 
@@ -103,7 +103,8 @@ class Forms:
         row = _unwrapped(row)
         field = first_of(row, *PROMPT_FIELDS)
         if field and self._rows == 1 and fields.is_number(row[field]):
-            field = None  # A numeric column named like "input" holds lengths, not prompts.
+            # A number in a column such as "input" is a prompt length, not prompt text.
+            field = None
         if field in ("input", "text") and _is_alpaca(row):
             field = "instruction"
         if field is None and row.get("input_length") is not None:
@@ -137,9 +138,9 @@ class Forms:
     def _agent(self, whole: Row, agent: Row, start_s: float) -> Iterator[Turn]:
         """Yields the requests of a conversation in kv-cache-tester's format, including subagents.
 
-        A subagent's timestamps may count from the start of the subagent or of the whole
-        conversation. This method picks whichever puts the first request closer to the time at which
-        the subagent was launched.
+        The format does not say whether a subagent's timestamps are relative to its own launch or to
+        the start of the conversation. This method guesses, assuming that a subagent sends its first
+        request soon after launch.
         """
         rows = fields.objects(agent, "requests")
         times_s = [fields.duration(row, "t") for row in rows]
@@ -202,7 +203,7 @@ class Forms:
             prompts = [self._prompt(row, field)]
         for form, tokens in prompts:
             turn = self._turn(form, len(tokens), self._ids(tokens), _output_length(row))
-            # AIPerf's `text_input` and "delta" rows contain only the new part of a conversation.
+            # In these two AIPerf formats, a row has only the new turn, without the chat history.
             turn.adds = field == "text_input" or row.get("message_mode") == "delta"
             yield self._timed(turn, row)
 

@@ -48,7 +48,7 @@ class Trace:
     block_tokens: int
     found: str
     warnings: tuple[str, ...]
-    # This is the trace's duration without long pauses, based only on requests with known times.
+    # `busy_s` is the trace's duration in seconds, excluding long idle periods.
     busy_s: float | None = None
 
 
@@ -112,11 +112,10 @@ def _turns(
 
 
 def _settle_additions(turns: list[Turn], warn: Callable[[str], None]) -> None:
-    """Guesses whether a session's rows are whole prompts or only each turn's new tokens, if the
-    file does not say.
+    """Guesses whether the trace's rows contain whole prompts, or only each chat turn's new tokens.
 
-    Whole prompts of one session normally start with the same block. If most follow-up rows start
-    with a new block instead, the rows are taken to contain only new tokens.
+    Whole prompts from one chat all start with the same block. If most rows of a chat start with
+    different blocks, they are assumed to contain only new tokens.
     """
     undecided = [turn for turn in turns if turn.adds is None and turn.session is not None]
     first_ids = [(turn.session, turn.ids[0]) for turn in undecided if turn.ids]

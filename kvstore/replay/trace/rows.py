@@ -112,7 +112,7 @@ class _Json:
                 row, end = self._decoder.raw_decode(self._window, self._at)
                 break
             except json.JSONDecodeError as error:
-                # A parse error on the last buffered line may just mean that more must be read.
+                # The buffer may end in the middle of a row, so read more and parse again.
                 if self._window.find("\n", error.pos) < 0 and self._widen():
                     continue
                 self._move(error.pos)
@@ -130,7 +130,8 @@ class _Json:
     def _widen(self) -> bool:
         """Reads more text, and returns False at EOF.
 
-        The unparsed part of the window doubles each time, so a long row is parsed in linear time.
+        The read size doubles while a row is incomplete, which avoids quadratic parsing time for
+        long rows.
         """
         unread = len(self._window) - self._at
         if unread > ROW_CHARS_MAX:
@@ -199,7 +200,7 @@ def _names(cells: list[str]) -> list[str]:
 
 
 def _cell(text: str, separator: str) -> Cell:
-    """Wraps a CSV cell, converting the decimal comma that semicolon-separated files use."""
+    """Returns a CSV cell. In a semicolon-separated file, a number like 1,5 is converted to 1.5."""
     if separator == ";" and _EITHER_WAY.fullmatch(text):
         raise csv.Error(f"{text} may be a fraction or thousands; save it with commas as separators")
     decimal = separator == ";" and _DECIMAL_COMMA.fullmatch(text)

@@ -15,12 +15,12 @@ from kvstore.replay.trace.forms import Turn
 
 UNIT_MS: Final = {"s": 1e3, "ms": 1.0, "us": 1e-3, "ns": 1e-6}
 TURN_GAP_S: Final = 60  # This gap is assumed between turns that have no timestamp or delay.
-# When a trace's duration is measured, a pause between requests counts for at most this long.
+# Idle gaps are capped at this many seconds when a trace's duration is computed.
 PAUSE_S_MAX: Final = 10
 _YEAR_MS: Final = 365 * 86_400_000
 _UNIX_MS: Final = (1e12, 4e12)  # This range of Unix times covers the years 2001 to 2096.
 _COMPACT_DATE: Final = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d([0-5]\d){1,2}")
-# These spreadsheet day numbers cover the years 2000 to 2099.
+# Spreadsheets store dates as day counts. This range covers the years 2000 to 2099.
 _SERIAL_DAYS: Final = (36_526, 73_051)
 
 
@@ -70,7 +70,7 @@ def arrivals_ms(
 
 
 def busy_s(times_ms: Iterable[int]) -> float:
-    """Returns how long requests kept arriving, with each gap capped at PAUSE_S_MAX."""
+    """Returns the trace's duration in seconds, with each idle gap capped at PAUSE_S_MAX."""
     gaps_ms = (later - earlier for earlier, later in pairwise(sorted(times_ms)))
     return sum(min(gap_ms, PAUSE_S_MAX * 1000) for gap_ms in gaps_ms) / 1000
 
@@ -135,9 +135,7 @@ def _scale(
 
 
 def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
-    """Looks for a timestamp that is implausible whichever time unit the file uses. Returns an error
-    message that starts with the line number, or "" if there is none.
-    """
+    """Returns an error message with the line number of an implausible timestamp, or else ""."""
     if all(_COMPACT_DATE.fullmatch(f"{number:.0f}") for number in numbers):
         return (
             f"{timed[0].line}: the time looks like a date without separators; "
@@ -147,7 +145,7 @@ def _misfit(timed: Sequence[Turn], numbers: Sequence[float]) -> str:
         fits = [_UNIX_MS[0] <= number * scale_ms < _UNIX_MS[1] for number in numbers]
         if 2 * sum(fits) < len(fits):
             continue
-        # If the trace would last a year or more, its values are probably not Unix times at all.
+        # Treat the values as Unix times only if they span less than a year, as a real trace would.
         usual = list(compress(numbers, fits))
         if (max(usual) - min(usual)) * scale_ms < _YEAR_MS:
             line = timed[fits.index(False)].line

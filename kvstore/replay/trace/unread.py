@@ -20,12 +20,12 @@ _NEUTRAL: Final = re.compile(
     r"max_(completion_|output_|new_)?tokens|min_tokens|temperature|top_[pk]|min_p|n|best_of|seed|"
     r"\w+_penalty|logit_bias|(top_)?logprobs|stop(_\w+)?|stream(_options)?|ignore_eos|echo|"
     r"sampling_params|parallel_tool_calls|priority|service_tier|store|cache_control|"
-    # These fields describe the response, or repeat counts that the row already implies.
+    # These fields hold the response or statistics, so they do not affect the prompt.
     r"response|output(_\w+)?|completion|choices|usage|finish_reason|status(_code)?|label|weight|"
     r"(input|prompt|completion|total|cached|tool|system)_(tokens|toks|length|len|types)|totals|"
     r"ttft|tpot|(latency|duration|api_time|think_time)(_m?s)?|tool_use_count"
 )
-# These metadata fields are ignored silently, unless their value is long enough to be prompt text.
+# These metadata fields cause a warning only if their value is long enough to be a prompt.
 _LABELS: Final = re.compile(
     r"((request|custom|trace|span|user|chat|parent_chat|conversation|agent|tool_call)_)?id|"
     r"user|metadata|method|url|path|endpoint|level|object|(subagent_)?type|turn|source|models"
