@@ -227,7 +227,7 @@ class Conductor:
         )
 
     def given_up(self, decision: Decision) -> None:
-        """Stops counting an admitted request as load, because it has ended before decoding."""
+        """Stops counting an admitted request as load on its decode engine."""
         self._coming[decision.decode] -= 1
         self._forecasts[decision.decode].finish(decision.prefilled_s)
 
