@@ -44,9 +44,9 @@ class Keys:
     """An immutable sequence of 32-byte block keys. `keys[i]` is a `BlockKey`; `keys[a:b]`,
     `keys[mask]` and `keys[[i, j]]` are Keys. `np.asarray(keys)` is an (n, 32) uint8 array.
 
-    Keys remember their namespace and its `version`. A put refuses keys that were computed before
-    the last `clear()`. A store refuses keys of another namespace. Keys built from raw bytes or an
-    array have no `namespace_id`, so they work in any namespace.
+    Keys remember their namespace and its `version`. Except in a cluster, a put refuses keys that
+    were computed before the last `clear()`. A store refuses keys of another namespace. Keys built
+    from raw bytes or an array have no `namespace_id`, so they work in any namespace.
     """
 
     __slots__ = ("_array", "_namespace_id", "_version")
