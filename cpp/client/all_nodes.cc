@@ -239,8 +239,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Asks the master whether an upsert's keys are stored. If none is, that answer is cached, which
-// saves a lookup when the new values are put.
+// Asks the master whether an upsert's keys are stored. If all are missing, the client caches that
+// answer, so that the following put need not ask again.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {

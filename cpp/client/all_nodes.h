@@ -26,13 +26,13 @@ class AllNodes {
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Raises the upsert counter on all online nodes. When an offline node returns, its outdated
-  // counter shows that it missed upserts. Returns false without raising the counter if `list` is
-  // not the current version of the node list.
+  // Raises the upsert counter on all online nodes, so that an offline node can later tell from its
+  // lower counter that it missed upserts. `list` is the expected version of the node list. If that
+  // version is outdated, this method returns false.
   bool raise_counter(uint64_t list);
-  // Returns for each key whether two nodes may hold different bytes. If the set of nodes has
-  // changed or a node does not answer, every key counts as conflicting. `reached` is a fingerprint
-  // of the expected nodes (Removed::reached); the default is all nodes.
+  // Returns for each key whether two nodes may hold different bytes. To be safe, it returns true
+  // for every key if a node does not answer or the set of nodes has changed. The optional `reached`
+  // argument is a hash of the expected set of nodes.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:

@@ -63,9 +63,9 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// Merges the watch results of this host's nodes, skipping nodes that are unreachable or too old. If
-// a node has appeared or disappeared, the result's `resync` flag tells the caller to query all its
-// keys again.
+// Merges the watch() results of this host's nodes, skipping nodes that are unreachable or do not
+// support the call. If the set of nodes has changed, it sets the `resync` flag, so that the caller
+// queries all its keys again.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -96,8 +96,8 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-// In the result, a key counts once, however many nodes hold it. If a node does not answer an unpin,
-// the block stays pinned on that node until this client's session ends.
+// Applies the operation, and returns the number of distinct keys affected. If a node does not
+// answer an unpin, the block stays pinned there until this client's session ends.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;

@@ -34,7 +34,7 @@ class ClusterClient final : public Transport {
   std::string reason() const override { return {}; }
   bool local() const override { return false; }
   bool quick() const override { return false; }
-  // wake() has nothing to do, because calls that wait on a socket poll `cancelled`.
+  // wake() is empty because no call needs waking: a blocked call polls its cancellation flag.
   void wake() override {}
   // Version 0 lets each node use its own current namespace version.
   uint32_t version() override { return 0; }
@@ -54,8 +54,8 @@ class ClusterClient final : public Transport {
                  const CallLimits& limits) override {
     return writer_.put(request, blocks, limits);
   }
-  // A put made of separate reserve, write and commit calls goes to a single node. Further replicas
-  // are copied from that node.
+  // reserve() takes all its slots from a single node. If more replicas are needed, they are copied
+  // from that node later.
   std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
                                       const CallLimits& limits) override {
     return writer_.reserve(request, limits);

@@ -13,8 +13,8 @@ namespace {
 
 // When the master does not answer, a lookup asks at most this many nodes directly.
 constexpr size_t kNodesAskedMax = 32;
-// A range of consecutive blocks is read from at most kReadersMax replicas, each of which serves at
-// least kReaderBlocksMin blocks.
+// A large read is split among at most kReadersMax nodes. Each node must get at least
+// kReaderBlocksMin blocks.
 constexpr size_t kReadersMax = 4, kReaderBlocksMin = 32;
 
 size_t random_below(size_t end) {
@@ -42,8 +42,8 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
   const bool silent = master_->late() || master_->silent();
-  // With no known nodes to fall back on, give the master the whole timeout. The exception is a
-  // prefix match, which must not block the scheduler on an unresponsive master.
+  // If the client knows no nodes, only the master can answer, so give it the whole timeout. A
+  // prefix match does not wait for an unresponsive master, because it would block the scheduler.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
@@ -51,8 +51,8 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   return turn;
 }
 
-// Asking the nodes directly can overlook a stored block, because not every node is asked. Such a
-// miss is therefore double-checked with the master.
+// If the client had to ask the nodes directly, it confirms any miss with the master. The client
+// asks only some of the nodes, so it may have overlooked a stored block.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
   Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
@@ -79,8 +79,8 @@ bool ClusterMap::is_new(const BlockKey& key, const Deadline& wait) {
          std::ranges::none_of(located->runs, is_held);
 }
 
-// The master has counted hits on nodes that this client cannot reach. Report those blocks as
-// unread, to correct the hit statistics.
+// Tells the master how many matched blocks are on nodes that this client cannot reach. The master
+// has already counted those blocks as hits, so its statistics need this correction.
 void ClusterMap::count_unreachable(size_t counted_hits, size_t reachable) {
   if (counted_hits <= reachable) return;
   wire::ClientCounters client_counters;
@@ -98,8 +98,8 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // The master stopped at its first miss, but that block may be on a node that has not reported
-    // to it yet. Repeat the lookup without stopping at misses.
+    // The master's index is still incomplete, so its first miss may not be a real miss. Repeat the
+    // lookup for all keys, to locate the later blocks too.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -207,8 +207,8 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // Masters older than wire version 4 send the nodes' disk ids only with the full node list. A
-  // membership request needs those ids, so it asks for the full list by sending map_version 0.
+  // A membership request needs the nodes' disk ids. Masters older than wire version 4 send those
+  // only with the full node list, so force a full list by sending map_version 0.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
@@ -226,8 +226,8 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   // the cluster has no nodes.
   settled_.store(located.settled);
   has_map_.store(true);
-  // A request without keys is fast even on a busy master, so limit how far it can lower the
-  // estimated lookup latency.
+  // Even a busy master answers an empty request quickly. Put a lower bound on such a sample, so
+  // that the latency of real lookups is not underestimated.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -270,16 +270,16 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
   return runs;
 }
 
-// Returns a sort key for choosing a replica. In order of priority, it prefers a healthy node, a
-// fast node, DRAM over SSD, and this host.
+// Returns a sort key for choosing the node to read from. Health matters most, then speed, then
+// whether the blocks are in DRAM, and finally whether the node is on this host.
 std::tuple<bool, bool, bool, bool> ClusterMap::distance(const Run& run,
                                                         const MemberPtr& member) const {
   return {member->suspect.load(), member->gets.slow() && member->gets.avoided(monotonic_now()),
           std::ranges::count(run.on_disk, member) > 0, !is_local(*member)};
 }
 
-// Among equally near replicas, prefers the previous block's node and then the least busy one. Ties
-// are broken at random.
+// If several replicas are equally good, keep reading from the node that served the previous block.
+// Otherwise choose the least busy node, and break ties at random.
 ClusterMap::MemberPtr ClusterMap::choose(const Run& run, const Members& failed,
                                          const MemberPtr& previous) const {
   const auto rank = [&](const MemberPtr& member) {
@@ -307,8 +307,8 @@ ClusterMap::Members ClusterMap::targets(const BlockKey& key, uint64_t bytes) con
                      one->suspect.load() || load.draining || out_of_reach, load,
                      one->puts.avoided(now)});
   }
-  // Avoid splitting the put: if some node has room for all of it, treat the nodes that do not as
-  // full.
+  // If any node has room for the whole put, treat the nodes with less room as full. This keeps the
+  // put's blocks together on one node.
   const auto fits = [&](const Candidate& node) {
     return !node.suspect && !node.slow && node.load.free_bytes / 9 * 8 >= bytes;
   };
@@ -361,8 +361,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Do not split the read if a node uses wire version 1, which cannot hand a multi-node lease
-    // over to another process.
+    // Read from a single node if any of the nodes uses wire version 1. In that version, a lease
+    // that spans several nodes cannot be passed to another process.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

@@ -101,8 +101,8 @@ std::string ClusterMap::why_unknown() const {
               : master_->last_error());
 }
 
-// If it is unknown whether a node keeps its blocks across restarts, the list assumes that it does.
-// This happens when a master older than wire version 4 has not answered.
+// The client may not know whether a node keeps its blocks across restarts, if a master older than
+// wire version 4 has not answered. To be safe, assume that the node keeps them.
 MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
@@ -220,9 +220,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // After a master failover, keep the nodes that the new master does not list, since they may
-    // still reconnect. Drop them if the master persists its node list, which is then already
-    // complete.
+    // After a master failover, some nodes may not have reconnected yet, so keep nodes that the new
+    // master does not list. That is unnecessary if the master has a persisted, complete list.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -349,8 +348,8 @@ bool ClusterMap::is_late(Member& member) {
 
 // ---- how fast members are ----------------------------------------------------------------------
 
-// Returns the median time that the other nodes take for `bytes`, ignoring slow ones. A node on the
-// network is not compared with nodes that use shared memory.
+// Returns the median time that other nodes take to transfer `bytes`, as a baseline for this node.
+// Slow nodes are left out. So are shared-memory nodes if this node is reached over the network.
 Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const {
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {

@@ -110,8 +110,8 @@ class ClusterMap {
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
-  // Fetches the current node list, for calls that must reach every node. Only the master knows the
-  // list, so this method waits for it for the whole timeout.
+  // Fetches the current node list from the master. There is no other source to fall back on, so the
+  // request may use the whole timeout.
   std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
                                                 const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
@@ -132,8 +132,8 @@ class ClusterMap {
   std::string why_unknown() const;  // REQUIRES: known() is false.
   // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
-  // Refreshes the nodes' memory usage from the master. Does nothing if the cached figures are under
-  // a second old and show a node with room for `bytes`.
+  // Asks the master how full each node is. The request is skipped if a reply from the last second
+  // already shows a node with room for `bytes`.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
   // Returns whether the master's index is complete, that is, all nodes have reported.
   bool settled() const { return settled_.load(); }
@@ -159,12 +159,12 @@ class ClusterMap {
   // statistics and adaptive eviction.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
-  // Returns true only if the master is certain that no node holds the block. It uses no connection
-  // to a node, so it may be called in the middle of a request to one.
+  // Returns true only if the master is certain that no node holds the block. It contacts only the
+  // master, so it is safe to call while a request to a node is in flight.
   bool is_new(const BlockKey& key, const Deadline& wait);
   struct Grouped {
-    // `runs` has the locations of the first KV group's blocks for the requested rank. It is filled
-    // only for matches that count in the hit statistics.
+    // `runs` says which nodes hold the first KV group's blocks for the requested rank. It stays
+    // empty if the match is excluded from the hit statistics.
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };

@@ -12,8 +12,8 @@ std::vector<BlockKey> shards_of(KeySpan keys, uint16_t rank) {
   return shards;
 }
 
-// Builds a match result from one rank's block locations. A hit needs all tensor-parallel ranks, so
-// the match is capped at `held_max`, the prefix length that every rank has.
+// Builds a match result from the block locations of one tensor-parallel rank. A block is a hit only
+// if every rank has stored it, so the caller caps the match length with `held_max`.
 Matched matched_in(const std::vector<ClusterMap::Run>& runs, size_t held_max) {
   Matched matched{std::min(held_max, ClusterMap::num_blocks(runs)), 0, {}};
   for (const ClusterMap::Run& run : runs)
@@ -39,8 +39,8 @@ Matched ClusterMatcher::match(Keys keys, size_t skip, uint16_t ranks) {
     if (const auto found = map_.locate_groups(question, rank_of(asked.front()), keys.first(skip)))
       return matched_in(found->runs, leading_blocks(found->writers.front(), ranks));
   }
-  // Fall back to one request per tensor-parallel rank. The match length is known only at the last
-  // request, so only that one counts in the hit statistics.
+  // Fall back to one request per tensor-parallel rank. Only the last request gives the final match
+  // length, so the earlier ones are left out of the hit statistics.
   size_t held_max = asked.size();
   for (uint16_t rank = 0; ranks > 1 && rank < ranks && held_max > 0; ++rank) {
     if (rank == rank_of(asked.front())) continue;

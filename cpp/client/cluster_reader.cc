@@ -11,9 +11,9 @@ namespace {
 
 // Smaller reads are not worth extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// A ticket is an id that lets another process use a lease. A lease that spans several nodes has one
-// ticket for each piece. Bits 0-15 of a ticket hold the piece's index, and bits 16-31 hold the
-// number of pieces minus one.
+// A ticket is an id that lets another process use a lease. A lease that spans several nodes needs
+// several tickets, so they are numbered. Bits 0-15 hold the ticket's index, and bits 16-31 hold the
+// last ticket's index.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
@@ -48,8 +48,8 @@ struct ClusterLeases : LeaseBatch {
 };
 using LeasePiece = ClusterLeases::Piece;
 
-// Do not downcast an empty batch. It may come from a NodeClient, which handles lookups until the
-// client has connected to the cluster.
+// An empty batch may not be a ClusterLeases, so do not downcast it. Until the client has connected
+// to the cluster, a plain NodeClient creates the batches.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
@@ -140,9 +140,9 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // If a block's location is not cached but both its neighbours are on one node, read it from there
-  // in the same request. By the time of a second request, loading the neighbours from SSD could
-  // have evicted the block.
+  // If a block's location is unknown but both its neighbours are on one node, guess that it is
+  // there too. Reading it in a later request is risky, because loading the neighbours from SSD
+  // could evict it.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -308,9 +308,8 @@ bool ClusterReader::has_local_node() {
   });
 }
 
-// Zero-copy views need shared memory, so blocks on other hosts are copied into this process
-// instead. This fallback applies only to clients with a local node, which expect views to work for
-// every block.
+// Blocks on other hosts cannot be mapped, so their views point to a local copy. Copies are made
+// only if this host runs a node, because applications there expect every view to succeed.
 bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {

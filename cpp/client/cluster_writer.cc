@@ -45,8 +45,8 @@ struct ClusterGrants : GrantBatch {
   std::vector<size_t> granted;
 };
 
-// Merges one node's result into the put's outcome. Only the write of a block's first replica
-// determines the block's status.
+// Merges one node's result into the put's outcome. A block's status comes from its first replica,
+// so failing to write an extra replica does not fail the block.
 void merge_node_outcome(const PutPlacement::Step& step, const std::string& node,
                         const PutOutcome& here, PutOutcome* whole) {
   whole->visible = whole->visible && here.visible;
@@ -97,8 +97,8 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // The put optimistically assumed that its blocks were new, and was wrong. Disable that shortcut
-    // for a while, because each wrong guess forces a long prompt's keys to be resent.
+    // The put assumed that its blocks were new, but that was wrong. Stop making this assumption for
+    // a while, because each mistake means resending all the keys of a long prompt.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
@@ -200,7 +200,8 @@ std::optional<PutOutcome> ClusterWriter::try_node(Put& put, const PutPlacement::
   return here;
 }
 
-// A put's `node` is only a preference, so a typo in it would go unnoticed without this warning.
+// Warns if a put asks for a node that is not in the cluster. The put just uses another node, so a
+// mistyped address would otherwise go unnoticed.
 void ClusterWriter::warn_of_unknown_node(const std::string& address, const CallLimits& limits) {
   constexpr size_t kWarningsMax = 64;
   const auto is_listed = [&] {
@@ -266,9 +267,9 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// Asks the master to create the missing replicas now rather than at its next check. Clients with a
-// tenant token skip this request: they are not allowed to send it, since it could name other
-// tenants' keys.
+// Asks the master to create the missing replicas right away. Tenants are not allowed to send this
+// request, since it could name another tenant's keys, so their replicas wait for the master's
+// periodic check.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
@@ -322,9 +323,8 @@ ClusterWriter::Members ClusterWriter::targets(const PutRequest& request, size_t 
   return order;
 }
 
-// Returns how many of the blocks to send to this node, so that one prompt fills at most 7/8 of its
-// pool. A full node would evict some of the prompt's blocks, and a prefix match would stop at that
-// gap.
+// Returns how many of the blocks to send to this node. One prompt may fill at most 7/8 of a node's
+// pool, because a full node would evict some of that prompt's own blocks and break its prefix.
 size_t ClusterWriter::chain_share(const PutRequest& request, std::span<const size_t> items,
                                   const MemberPtr& member, const LongPrefix* long_prefix) {
   const uint64_t slot_bytes = shape_bytes(shape_of(request.lengths[items.front()]));

@@ -73,8 +73,8 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // After this many puts in a row of only new blocks, a put optimistically assumes that its blocks
-  // are new. Races on the counter are harmless, since it is only a heuristic.
+  // A put assumes that its blocks are new if the last kPutsBeforeGuess puts had only new blocks.
+  // This is only a heuristic, so races on the counter are harmless.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;

@@ -6,7 +6,7 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  // Keep the failed connections open until the node has received Sever, the request to close them.
+  // Keep the failed connections open until the node has been told about the failover.
   std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
@@ -26,8 +26,8 @@ bool Exchange::fail_over() {
     send(message);
     receive(&severed_);
   }
-  // The node refused the failover, not the caller's request, so report the error as a lost
-  // connection.
+  // If the node refuses the failover, report a lost connection. Reporting a refusal would wrongly
+  // suggest that the caller's own request was rejected.
   if (io_ == Io::kRefused) io_ = Io::kLost;
   sent_ = sent;
   served_ = severed_.served >= last_request;

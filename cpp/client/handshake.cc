@@ -34,7 +34,7 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      // Start the next handshake at index 0, because addresses that have worked are listed first.
+      // Working addresses are sorted to the front, so the next handshake starts at index 0.
       if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }

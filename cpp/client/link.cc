@@ -179,8 +179,8 @@ Deadline Link::watched(const Deadline& wait, bool receives) {
   return {wait.deadline, wait.cancelled, wait.interrupt, this};
 }
 
-// Returns whether the connection has stalled, meaning that sent data gets no TCP ACK. While waiting
-// for a reply, it sends pings so that there is data to ACK.
+// Returns whether the connection has stalled, meaning that sent data gets no TCP ACK. A client that
+// is only waiting sends no data, so this method sends pings to test the connection.
 bool Link::stalled() {
   const Nanos now = monotonic_now();
   if (now - looked_at_ < kIoSlice / 2) return false;

@@ -41,7 +41,8 @@ class Link final : StallWatch {
     Address address;
     Token token;
     wire::Hello hello;  // open() fills in the nonce.
-    // If not zero, the connection fails with kRefused unless the server has this epoch.
+    // If not zero, this is the expected id of the server process. Connecting to any other process
+    // fails with kRefused.
     uint64_t only_epoch = 0;
     // `stall` is the timeout for connecting and for each TCP acknowledgement.
     Nanos stall = 0;

@@ -68,7 +68,7 @@ class LongPrefixes {
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  // kPrefixesMax is the capacity of each of the prefix cache's two generations.
+  // The prefix cache consists of two maps, each with at most kPrefixesMax entries.
   static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
@@ -81,8 +81,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Shortens the TTL of cached block locations that may be wrong. They are not dropped at once,
-  // because every put would then repeat the lookup while a node is down.
+  // Makes cached block locations expire sooner, because they may be wrong. Dropping them at once
+  // would force every put to look them up again for as long as a node is down.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -101,8 +101,8 @@ class LongPrefixes {
   std::unordered_map<uint64_t, LongPrefix> prefixes_, older_prefixes_;
 };
 
-// Limits a request to the short timeout of a prefix match, so that a slow node cannot use up the
-// put's time.
+// Gives a request the same short timeout as a prefix match, so that one slow node cannot make the
+// whole put time out.
 template <class Map>
 CallLimits LongPrefixes<Map>::brief(const CallLimits& limits) const {
   CallLimits own = limits.for_chunk();

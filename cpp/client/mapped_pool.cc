@@ -42,8 +42,7 @@ void wait_for_ending_pools() {
 }
 
 void end_in_background(MappedPool* pool) {
-  // This exit handler is registered after the CUDA driver's, so it runs while the driver still
-  // works.
+  // Exit handlers run in reverse order, so this one runs before the CUDA driver shuts down.
   [[maybe_unused]] static const int registered = std::atexit(wait_for_ending_pools);
   MappedPools& pools = mapped_pools();
   {

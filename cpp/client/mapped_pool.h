@@ -24,9 +24,8 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns this process's mapping of the pool, or null with errno set. A restarted node always
-  // gets a new mapping, because the old mapping's page-locked pages may have been freed during the
-  // restart.
+  // Returns this process's mapping of the pool, or null with errno set. The pool is mapped again
+  // after a node restart, because the restart may have freed pages that the old mapping had locked.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);

@@ -134,8 +134,8 @@ void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// The node uses this number to track the health of each of its addresses. Fallback paths have no
-// number, because they can fail even though the address works.
+// Returns the index of the path's address, which the node uses to track that address's health.
+// Fallback paths get no index, so that their failures are not blamed on a working address.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -281,8 +281,8 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // If the fault is in the node's NIC, the fallback path to the same address is also broken, so
-  // probe it.
+  // The fault may be in the node's NIC, which would break every path to this address. Probe the
+  // fallback path to find out whether it still works.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
@@ -315,8 +315,8 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // A broken fallback path may have been left in use as the last resort. Now that there is an
-  // alternative, probe the fallback paths again.
+  // The last fallback path stays in use even if it is broken. Another path works now, so probe the
+  // fallback paths to find any broken one.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
@@ -341,8 +341,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    // Probe the paths in use last, so that a recovered path is ready to take over if one of them
-    // fails.
+    // Probe the failed paths before the active ones. If an active path then fails its probe, a
+    // recovered path can take over.
     if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;
@@ -399,8 +399,8 @@ Slicer::Slice Slicer::next(size_t worker) {
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
-    // Stop using a path that is so slow that the other paths would finish the whole transfer before
-    // it moves one block.
+    // Stop using a very slow path, because even one more block on it would delay the whole
+    // transfer.
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }

@@ -93,8 +93,8 @@ class NetworkPaths {
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // `ahead` is this path's load minus that of the least loaded path. Load is the number of bytes
-    // assigned, scaled by the path's speed.
+    // `ahead` says how much more work this path has been given than the least loaded path. Work is
+    // measured in bytes, adjusted for the path's speed.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.

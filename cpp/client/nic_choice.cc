@@ -68,8 +68,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Prefer the NIC in the kernel's route, unless several of the node's addresses would then share
-  // that NIC.
+  // Prefer the NIC that the kernel would choose. If the kernel uses one NIC for several of the
+  // node's addresses, ignore its choice, so that traffic is spread over the NICs.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

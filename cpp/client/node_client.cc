@@ -183,7 +183,7 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   // separate reserve, write and commit steps.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  // Drop the prefix id, because it does not cover the blocks that the first attempt stored.
+  // The retry's prefix includes the blocks just stored, so the old prefix id no longer applies.
   again.after.reset();
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
@@ -359,7 +359,8 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     outcome.message = "the node no longer knows this put: it was restarted, or has aborted the put";
   } else {
     for (size_t i = 0; i < done.statuses.size(); ++i) {
-      // Report a block that was never fully written as cancelled instead of corrupt.
+      // A partly written block has no checksums, so the node reports it as corrupt. Tell the caller
+      // that it was cancelled.
       if (done.statuses[i] == Status::kCorrupt && grants.items[i].written().empty())
         done.statuses[i] = Status::kCancelled;
     }
@@ -410,8 +411,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// Sends an empty Match request along with Exists, because only a Match reply carries the namespace
-// version.
+// The caller also needs the namespace version. An Exists reply does not carry it, so an empty Match
+// request is sent as well.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -623,8 +624,8 @@ size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {
   return count;
 }
 
-// A node before wire version 5 returns only a count. If it pinned just some of the keys, exists()
-// finds out which.
+// Nodes older than wire version 5 report how many keys they pinned, but not which. If the count is
+// too low, the client calls exists() to find the pinned keys.
 SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit) {
   if (limit.ttl > 0 && session_->wire_version() < 5) {
     throw std::system_error(

@@ -96,7 +96,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::string reason() const override { return path().reason(); }
   bool local() const override { return false; }
   bool quick() const override { return false; }
-  // wake() has nothing to do, because calls that wait on a socket poll `cancelled`.
+  // wake() is empty because no call needs waking: a blocked call polls its cancellation flag.
   void wake() override {}
   uint32_t version() override { return session_->version(); }
   uint64_t pool_bytes() override { return session_->pool_bytes(); }

@@ -55,8 +55,8 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // A timeout here closes the control connection. If leases still have to be released over that
-  // connection, wait for the normal timeout instead of the short cleanup timeout.
+  // Wait longer if there are leases left to release. A timeout would close the control connection,
+  // which is needed to release them.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -327,7 +327,7 @@ bool NodeSession::probe() {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
     // Keep the first probe short, so that frozen nodes cannot tie up all maintenance threads. Later
-    // probes run on only some of the threads, so they may take longer.
+    // probes can safely wait longer, because they are never given all the threads.
     if (health_.on_probe())
       wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     pool_.begin_use();
@@ -473,8 +473,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
 
 std::unique_ptr<Link> NodeSession::give(Connection connection, bool reusable) {
   if (!connection) return nullptr;
-  // Mark the network path as failed if TCP ACKs have stopped or a reply is long overdue. ACKs alone
-  // would not reveal a path that drops only large packets.
+  // Mark the network path as failed if TCP ACKs have stopped or a reply is long overdue. Both
+  // checks are needed, because a faulty path may deliver ACKs but drop large packets.
   const Nanos since = reusable ? 0 : connection.link->silent_since();
   const bool stalled = connection.link->has_stalled();
   if (connection.paths != nullptr && connection.paths->up(connection.link->path()) &&

@@ -60,8 +60,8 @@ class NodeSession {
   std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // The next two methods return null if their transport is not in use, or if `incarnation` is not
-  // the current session number.
+  // The next two methods return null if their transport is not in use. They also return null if the
+  // session identified by `incarnation` has been replaced.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
   // Returns null unless there is a choice of TCP paths to the node.

@@ -21,7 +21,8 @@
 namespace kvstore {
 namespace {
 
-// Up to this size, sending the bytes in one message is faster than two round trips.
+// Puts up to this size go through the socket, which takes one round trip. Shared memory would be
+// slower, because it needs two (reserve and commit).
 constexpr uint64_t kShmInlineBytes = uint64_t{16} << 10;
 
 // Checks that the extents sent by the node are inside the mapping and cover `length` bytes.

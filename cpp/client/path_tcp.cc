@@ -32,8 +32,8 @@ constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
 // Zero-copy sends are used only for replies of at least this size, because each costs an extra
 // acknowledgement.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// A put of up to this many blocks may send its data before reading the Reserve reply. With more
-// blocks, the unread reply could fill the socket's buffer.
+// A small put sends its data without first reading the Reserve reply. Its block count is limited,
+// so that the unread reply fits into the socket's buffer.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
@@ -146,8 +146,8 @@ class Payload {
   uint32_t crc_ = 0;
 };
 
-// Returns whether to ask the node for a zero-copy send. Badly aligned destinations rule it out: if
-// the node is on the same host, the kernel's direct copy into them is slow.
+// Returns whether to ask the node for a zero-copy send. Returns false for badly aligned destination
+// buffers, because a zero-copy send within one host fills them slowly.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
@@ -346,8 +346,8 @@ class TcpPath final : public DataPath {
     std::atomic<Io> failed{Io::kDone};
     const uint64_t bytes = bytes_of(grants, items, range);
     limits.yield_to_loads();
-    // A multi-threaded save must not pause for pending loads, because it holds the copy threads
-    // that those loads need.
+    // Saves normally pause to let loads go first. A multi-threaded save must not, because it would
+    // block the copy threads that the loads need.
     CallLimits own = limits;
     const Spread spread = spread_of(Flow::kOut, bytes, items.size());
     if (spread.workers > 1) own.yield_until = 0;
@@ -457,7 +457,8 @@ class TcpPath final : public DataPath {
     return length;
   }
 
-  // Returns a chunk size that should take an eighth of the remaining time to send.
+  // Returns the chunk size for a put. At the measured rate, one chunk takes about an eighth of the
+  // time left until the deadline.
   uint64_t chunk_bytes(const CallLimits& limits) const {
     const double bytes =
         static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();

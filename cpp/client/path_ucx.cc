@@ -32,8 +32,9 @@ namespace {
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is one chunk of a transfer that fits into a staging buffer. It covers `range` of each
-// block in [first, end). An oversized block is split into several rounds at checksum boundaries.
+// A Round is one chunk of a transfer, small enough for a staging buffer. It covers the same byte
+// range of blocks [first, end). A block larger than the buffer takes several rounds, and is split
+// at checksum boundaries.
 struct Round {
   size_t first, end;
   ByteRange range;
@@ -187,8 +188,8 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    // Do not pause for pending loads within a chunk, because the save then holds the copy threads
-    // that those loads need.
+    // Saves normally pause to let loads go first. Disable that within a chunk, because the paused
+    // save would block the copy threads that the loads need.
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
@@ -316,8 +317,8 @@ class UcxPath final : public DataPath {
     if (path) {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
-      // After a timeout, the node may read this buffer late and get another put's bytes. That is
-      // harmless, because the timed-out blocks are never committed.
+      // If this request times out, the node may still read the buffer after another put has reused
+      // it. The wrong bytes are harmless, because timed-out blocks are never committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);

@@ -20,8 +20,8 @@ class PathUpkeep {
  public:
   explicit PathUpkeep(NodeSession& session) : session_(session) {}
 
-  // Probes the TCP paths. Call it before probing an unresponsive node, whose path may be what
-  // failed.
+  // Probes the TCP paths. Call it before probing the node itself, because a failed path makes a
+  // healthy node look unresponsive.
   void probe();
   void leave_failed();
   void probe_rdma();
@@ -31,13 +31,13 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // claimants_ holds replacement control connections whose request got no reply. They stay open,
-  // because the node may have switched to one of them. The session's mutex guards the list.
+  // If a request to replace the control connection gets no reply, the new connection is kept open
+  // in this list, because the node may already be using it. The session's mutex guards the list.
   ConnectionPool::Links claimants_;
 };
 
-// Returns how long a path may go without acknowledgements before it counts as stalled: an eighth of
-// the call's remaining time, within fixed bounds.
+// Returns how long to wait for a TCP ACK before a network path counts as stalled. The wait is about
+// an eighth of the call's remaining time, which leaves time to try another path.
 Nanos stall_within(const Deadline& wait);
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
                                    const Deadline& wait, Failure* failure, bool probes = false);

@@ -54,7 +54,7 @@ class PendingReleases {
   }
 
  private:
-  // This many releases fit into the socket's buffer even if the node is not reading.
+  // The socket's buffer has room for kUnreadMax release messages, so sending them never blocks.
   static constexpr size_t kUnreadMax = 64;
   mutable std::mutex mutex_;
   std::vector<PendingRelease> pending_releases_;  // mutex_ guards the queue.

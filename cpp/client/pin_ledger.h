@@ -19,8 +19,8 @@ class PinLedger {
     Place place;
     std::vector<bool> done;  // done[i] says whether the node has pinned key i.
   };
-  // Records one pin on each key. A pin with a TTL replaces the key's previous pin with a TTL. Soft
-  // (best-effort) pins are not recorded, because they are never unpinned explicitly.
+  // Records one pin on each key. A key has at most one time-limited pin, so a new one replaces the
+  // old. Soft (best-effort) pins are not recorded, because nobody unpins them.
   void add(KeySpan keys, std::span<const Pinned> at_nodes, PinLimit limit, Nanos now) {
     if (limit.soft) return;
     if (limit.ttl > 0 && pins_.size() >= sweep_at_) sweep(now);
@@ -68,8 +68,8 @@ class PinLedger {
     std::set<Place> places;  // The pin is held in these sessions, one per replica.
     Nanos expires = kNever;
   };
-  // Expired pins are purged only once the ledger has this many keys. Keeping them lets a late unpin
-  // match its own expired pin instead of releasing a live one.
+  // Expired pins stay on record until there are kSweepMin keys. Without the record, unpinning an
+  // expired pin would release another pin on the same key.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });

@@ -57,7 +57,8 @@ std::shared_ptr<RemoteMemory> RemoteMemory::open(Link& node, Options options, De
     if (!let_ucx_choose(&options.fabrics, &wait, error)) return nullptr;
     reached.nics.push_back({"", reached.address, reached.key});
   }
-  // Before wire version 4, a node registers its whole pool as one RDMA memory region.
+  // Nodes older than wire version 4 register the whole pool as one RDMA region, so there is only
+  // one remote key per NIC.
   if (node.version() < 4) {
     reached.piece_bytes = UINT64_MAX;
     for (const wire::Nic& nic : reached.nics) reached.pieces.push_back({{nic.key}});
@@ -184,8 +185,7 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   paths_.rename(path, wire::nic_path(nics_[pair.theirs.load()].name));
   if (io == Io::kDone) {
     pair.lanes = std::move(lanes);
-    // Record one dummy byte, because the node learns that its NIC works only from reports of
-    // nonzero traffic.
+    // Report one dummy byte of traffic, so that the node marks its NIC as working.
     paths_.moved(path, Flow::kIn, 1, 0);
     paths_.works(path, fabric(path).nic());
   } else if (!ending_.load()) {

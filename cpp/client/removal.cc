@@ -64,8 +64,8 @@ void Removal::finish(Nanos now) {
   // namespace version makes them drop their old blocks.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // No master answered, so the client's node list may be stale. Check it against the membership
-    // hash in each node's reply.
+    // No master answered, so the client's node list may be stale. To detect that, compare its hash
+    // with the hash of the node list that each node reported.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

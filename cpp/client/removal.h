@@ -7,8 +7,8 @@
 //      blocks from the others.
 //   4. Defer the operation for offline nodes: the master stores it until they return.
 //
-// A node counts as offline once the master drops it from the node list. With a persistent node list
-// (master/member_records.h), a node whose process has ended also counts as offline.
+// A node counts as offline once the master drops it from the node list. If the master persists that
+// list (master/member_records.h), it is enough that the node's process has ended.
 //
 // An unresponsive node may still be serving reads, so removing or clearing blocks fails until the
 // master drops that node. An unpin succeeds, and is delivered to the node later.
@@ -114,8 +114,8 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // reached_ has an entry for each node that needs no further request. It maps the node's id to the
-  // membership hash in its reply, or to zero if there was none.
+  // reached_ lists the nodes that need no further request. The key is the node's id. The value is
+  // the hash of the node list that it reported, or zero.
   std::map<uint64_t, uint64_t> reached_;
   std::map<uint64_t, std::string> away_;  // away_ maps each offline node's epoch to its address.
   std::set<uint64_t> deferred_;

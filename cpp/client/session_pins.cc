@@ -8,8 +8,8 @@ namespace {
 // Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  // A pin without a TTL ends with its session. Do not unpin it again, because a node older than
-  // wire version 5 would release the block's persistent pin instead.
+  // A pin without a TTL is released when its session ends, so no unpin is needed then. Sending one
+  // could make a node older than wire version 5 release a persistent pin by mistake.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
   if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation
@@ -49,7 +49,7 @@ SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
       if (retries) add(own, {&again, 1});
       continue;
     }
-    // A node before wire version 4 returns only a count, without per-key results.
+    // Nodes older than wire version 4 return only a count, so assume that it covers the first keys.
     const bool by_key = applied.results.size() == items.size();
     for (size_t i = 0; i < items.size(); ++i) {
       if (by_key ? (applied.results[i] & wire::Applied::kDone) != 0 : i < applied.count)

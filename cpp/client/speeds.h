@@ -38,8 +38,8 @@ class Speed {
   mutable std::mutex mutex_;                // This mutex guards the members below.
   std::array<double, kSizes> ns_a_byte_{};  // Each size class has its own moving average.
   std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // slow_size_ is the size class of the calls that were slow. A fast call of a smaller size does
-  // not show that the node has recovered.
+  // slow_size_ records how large the slow calls were. The node counts as recovered only when a call
+  // at least as large is fast.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

@@ -175,7 +175,7 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  // The transfer is cancelled, so its callback returns at once after recording that result.
+  // Running the cancelled transfer here does not block, because it only records the cancellation.
   queued->work(*queued);
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);

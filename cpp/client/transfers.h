@@ -39,9 +39,9 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // These ids identify a prompt before (`prefix`) and after (`end`) a save appends to it. They keep
-  // the saves of one prompt in order, so that each can reuse the key list that the previous one
-  // left on the node (node/registered_prefixes.h).
+  // `prefix` identifies a prompt before a save appends to it, and `end` identifies it afterwards.
+  // The ids keep a prompt's saves in order, so that a save need not resend the earlier blocks' keys
+  // (node/registered_prefixes.h).
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -61,9 +61,9 @@ class Transfers {
  public:
   static constexpr size_t kFinishedMax = 65536;
 
-  // Matches, loads and saves each have their own queue and workers. A save pauses while loads are
-  // pending. To avoid starvation, it pauses for at most a quarter of its timeout, capped at
-  // timing.call.save_yield.
+  // Matches, loads and saves each have their own queue and workers. Loads have priority, so a save
+  // pauses while any are pending. To avoid starvation, the pause ends after a quarter of the save's
+  // timeout or after timing.call.save_yield, whichever comes first.
   //
   // A save becomes urgent when a thread waits for it, and moves to the front of its queue. All
   // saves then stop yielding to loads, so that a worker becomes free for the urgent one.

@@ -9,9 +9,9 @@
 // when it compares the nodes, and retries. It also retries if the set of nodes has changed, because
 // a node that left could return with the other value.
 //
-// Removing old values costs a round trip to every node. An upsert's first attempt skips that step
-// if the keys are new and no replica repair is pending. All nodes must then confirm that they hold
-// no conflicting value.
+// Removing old values costs a round trip to every node, so the first attempt skips it for new keys.
+// All nodes must then confirm that they hold no conflicting value. The shortcut is off while
+// replicas are being repaired.
 #pragma once
 
 #include <algorithm>
@@ -27,8 +27,9 @@ struct UpsertView {
   bool any_held = true;
   // If set, no blocks are being copied between nodes to repair replicas or drain a node.
   bool quiet = false;
-  // If set, the upsert must raise the counter in values/upsert_counter.h. When masters do not
-  // persist the node list, that counter is how a returning node detects missed upserts.
+  // If set, the upsert must raise a counter on all nodes (values/upsert_counter.h), so that an
+  // offline node can later tell that it missed an upsert. This is needed when masters do not
+  // persist the node list.
   bool needs_counter = false;
   // If set, this client has already raised the upsert counter on the current set of nodes.
   bool counter_raised = false;

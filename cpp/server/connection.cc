@@ -20,8 +20,8 @@ constexpr uint64_t kSinkBytes = uint64_t{1} << 20;
 constexpr uint64_t kFlushBytes = uint64_t{4} << 20;
 // A connection yields to the others in its loop after moving this many bytes.
 constexpr uint64_t kTurnBytes = uint64_t{8} << 20;
-// Each message is charged this many extra bytes against kTurnBytes, so that a flood of small
-// messages cannot starve other connections.
+// Each message counts as this many extra bytes of work, so that a flood of small messages cannot
+// starve other connections.
 constexpr uint64_t kMessageTurn = uint64_t{64} << 10;
 constexpr size_t kVectorPiecesMax = 1024;
 constexpr size_t kLoansMax = 16;
@@ -57,8 +57,8 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // Release the leases in a reply that the client never received. Skip this if the server is
-  // closing the connection, because the client may have the reply and be reading the blocks.
+  // If the client hung up before receiving a reply, release the leases granted in that reply. If
+  // the server is the one closing, keep them, because the client may be reading the blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
@@ -207,8 +207,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // A new message proves that the client received the last reply. The exception is a client with
-  // failover, which sends Pings while it waits for a reply.
+  // A new message normally proves that the client received the last reply, so cancel the cleanup
+  // for a lost reply. With failover it proves nothing, because the client pings while it waits.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -360,8 +360,8 @@ Reply Connection::challenge() {
   };
   challenge_.proof = prove(secrets_.front());
   if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
-  // Add a proof for the revoked token, so that a client that still uses it continues the handshake
-  // and learns why it is refused.
+  // Also prove that the server knows the revoked token. A client with that token then continues the
+  // handshake, and can be told that its token was revoked.
   if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
   return reply_with(challenge_);

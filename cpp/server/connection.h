@@ -67,9 +67,9 @@ struct Sending {
   std::array<uint8_t, wire::kHeaderBytes> header;
   Reply reply;
   std::vector<int> descriptors;  // These file descriptors are passed with the reply's first byte.
-  size_t head = 0;               // This many bytes of the header and body have been sent.
+  size_t head = 0;               // `head` counts the header and body bytes sent so far.
   size_t piece = 0;              // `piece` is the index of the payload piece being sent.
-  size_t used = 0;               // This many bytes of the current payload piece have been sent.
+  size_t used = 0;               // `used` counts the bytes sent from the current payload buffer.
 };
 
 class Connection {
@@ -167,7 +167,7 @@ class Connection {
 
   bool unfinished_ = false;
   std::vector<uint8_t> input_;
-  size_t used_ = 0;  // This many leading bytes of input_ have been consumed.
+  size_t used_ = 0;  // used_ is the offset of the first unread byte in input_.
   std::optional<wire::FrameHeader> header_;
   // The fields below describe the request in progress.
   uint64_t request_ = 0;

@@ -16,8 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// Returns the size of each RDMA memory region of the pool: min(pool size / 16, 1 GiB). Huge pools
-// get larger regions, so that there are at most wire::kPiecesMax.
+// The pool is registered for RDMA as several regions, and this function returns their size. It is
+// normally min(pool size / 16, 1 GiB), but grows if there would be over wire::kPiecesMax regions.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *

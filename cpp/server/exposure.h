@@ -67,8 +67,8 @@ class Exposure {
   std::atomic<bool> ending_{false};
   std::mutex mutex_;
   // mutex_ guards the fields below.
-  // general_ is the UCX context for clients of release 0.2 and clients without an RDMA NIC. A node
-  // with RDMA NICs opens it lazily, because each context must register the whole pool.
+  // general_ is a fallback UCX context for clients that have no RDMA NIC or run kvstore 0.2. A node
+  // with RDMA NICs opens it only on demand, to avoid registering the whole pool once more.
   std::shared_future<Opened> general_;
   std::vector<Port> ports_;  // ports_ has one entry per NIC, plus a last one for general_.
 };

@@ -25,8 +25,8 @@ constexpr uint64_t kAnswerPartsMax = wire::kBodyBytesMax / 8;
 
 // ---- get: lookup → read → release --------------------------------------------------------------
 
-// Returns true if the blocks' checksums fit in one reply. The pool's size does not bound their
-// number, because a request may repeat a key.
+// Returns true if the blocks' checksums fit in one reply. Even a small pool needs this check,
+// because a request can list the same key many times.
 bool answerable(const LeaseBatch& leases) {
   uint64_t parts = 0;
   for (const auto& item : leases.items) parts += item ? item->parts.size() : 0;
@@ -168,7 +168,8 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   }
   if (message.any_too_small) payload.clear();
   Reply reply = reply_with(message);
-  // The kernel does not support zero-copy sends from a file of reserved huge pages.
+  // Send by copying if the pool uses reserved huge pages, because the kernel cannot send those
+  // without a copy.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
                bytes / payload.size() >= kLentPieceBytesMin;
   if (reply.lent) {
@@ -342,8 +343,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // Tell the client if its unpin may be undone, because the node is still restoring persistent
-    // pins. Clients older than wire version 4 cannot handle that answer.
+    // While the node is restoring its persistent pins, an unpinned block may be pinned again. Warn
+    // the client of that, if its wire version (4 or later) supports the warning.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -501,8 +502,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // data_ is this client's own file descriptor for a persistent pool. After a node restart, a file
-  // lock on it shows whether the client still maps the pool.
+  // Each client gets its own file descriptor for a persistent pool. A restarted node checks the
+  // descriptor's file lock to find out whether the client still maps the pool.
   Descriptor data_;
 };
 

@@ -18,7 +18,7 @@ struct RequestContext {
   // `store` executes this client's operations on the node's blocks.
   std::shared_ptr<LocalTransport> store;
   bool maps_memory = false;  // If set, the client copies blocks itself through shared memory.
-  // A session may have this many blocks looked up and not yet released.
+  // leases_max limits how many blocks a session may hold leases on at once.
   uint64_t leases_max = uint64_t{1} << 20;
   // `reader` reads the data of a put from the client's memory over UCX. It is null without UCX.
   std::shared_ptr<Reader> reader = nullptr;

@@ -10,8 +10,8 @@ namespace kvstore {
 class HitStatsRequests {
  public:
   using Read = std::function<wire::HitStatsReply()>;
-  // `tenant` is the tenant of the session's token. It does not filter traces, because tenants are
-  // not allowed to record any.
+  // `tenant` is the tenant that the client authenticated as. Traces need no filtering by tenant,
+  // because tenants are not allowed to record them.
   HitStatsRequests(Recorder& recorder, std::string tenant, Read read)
       : recorder_(recorder), tenant_(std::move(tenant)), read_(std::move(read)) {}
   static bool takes(wire::Type type) {

@@ -230,7 +230,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // Recompute the node's load, which new eviction hints may have changed during the wait.
+    // Recompute the node's load for the reply, because eviction hints that arrived during the wait
+    // may have changed it.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };

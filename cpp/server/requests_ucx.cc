@@ -118,8 +118,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    // Finish the write. Send `fetched` instead of the reply from full(), because the client needs
-    // the checksums.
+    // Finish the write, but discard its usual reply. The client needs the checksums, so it gets the
+    // `fetched` message instead.
     sink->full();
     return answer_with(fetched);
   });

@@ -31,8 +31,8 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // This callback runs if the client hangs up without sending another message, which means that the
-  // reply was lost. Set it only on replies that require a follow-up message from the client.
+  // This callback cleans up after a lost reply. A reply counts as lost if the client hangs up
+  // without sending another message, so set it only if the client must send one.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.

@@ -72,8 +72,8 @@ struct GrantBatch {
   // policy, and for retries while the put waits for space.
   std::vector<BlockKey> skipped;
   size_t skipped_depth = 0;  // skipped[0] is the block at this position in the prompt.
-  // put_at is the BatchClock time of the put, used to order it against removals of the same keys.
-  // It can be later than the blocks' last-access times.
+  // put_at is the time of the put (from BatchClock). It decides whether a removal of the same key
+  // came before or after the put. The blocks' last-access times can be earlier.
   uint64_t put_at = 0;
   uint32_t writing = 0;   // `writing` counts the writers that are filling the slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.

@@ -21,8 +21,8 @@ constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
 // By default the kernel maps this many bytes on one read page fault (fault-around).
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// kScratchBytes is the size of the scratch buffer for unaligned strided reads, which must read
-// whole blocks to verify their checksums.
+// A strided read that is not aligned to checksum boundaries must read whole blocks to verify them.
+// It reads them into a scratch buffer of this size.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
 // A Unit is one task for a copy thread: bytes [first, end) of a block. In a strided read, it covers
@@ -57,8 +57,8 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// Pre-faults memory by reading it. A read fault maps all the surrounding pages as writable, whereas
-// a write fault maps only one.
+// Pre-faults memory before a write by reading it. Reading takes fewer page faults, because a read
+// fault also maps the surrounding pages (as writable), and a write fault does not.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));

@@ -10,8 +10,8 @@ constexpr size_t kStepsAtOnce = 4;
 // Each SSD request is limited to a fraction of the DRAM pool, so that all concurrent requests of a
 // get use at most half of the pool.
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
-// SSD read requests grow with the node's DRAM pool, because a large host probably has more disks
-// and GPUs to keep busy.
+// A node with more DRAM gets larger SSD read requests, because its host probably has more disks and
+// GPUs to keep busy.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
 // A get from SSD gives up once the node has had no free DRAM for this long. The memory is then held
 // by long-lived pins or zero-copy views, so waiting will not help.
@@ -119,8 +119,8 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// Marks all the get's blocks as used, to restore their eviction order. The timeout is short,
-// because the data has already been read.
+// Marks all the blocks as used in one call, so that the prompt's suffix is evicted before its
+// prefix. The timeout is short, because the data has already been read.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();

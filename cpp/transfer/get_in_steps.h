@@ -20,9 +20,9 @@ namespace kvstore {
 // CallLimits::ssd_bytes_max can receive it.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// WholeGet marks all of a get's blocks as used before and after a read from SSD that takes several
-// requests. Marking them before protects the unread blocks from eviction. Marking them after
-// ensures that the prompt's suffix is evicted before its prefix.
+// WholeGet keeps the eviction order correct when a get from SSD takes several requests. It first
+// marks all the blocks as used, so that none is evicted before it is read. It marks them again at
+// the end, so that the prompt's suffix is evicted before its prefix.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;

@@ -10,8 +10,8 @@
 namespace kvstore {
 namespace {
 
-// kGpuChunkBytes is the maximum size of one request. It can be this large because each GPU copy
-// within a request restarts the idle timeout.
+// kGpuChunkBytes is the maximum size of one request. Even a request this large does not hit the
+// idle timeout, because every GPU copy counts as progress.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
 // idle between copies.
@@ -29,8 +29,8 @@ bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& 
          });
 }
 
-// Appends the GPU copies for a byte range of a block. No copy crosses a boundary between the pool's
-// 2 MiB frames, because a page-locked region may end there.
+// Appends the GPU copies for a byte range of a block. Copies are split at every 2 MiB boundary of
+// the pool, so that none spans two page-locked regions.
 void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
                const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
   const auto taken_before = [&](uint64_t byte) {
@@ -208,8 +208,8 @@ GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& li
     while (!gpu_of(blocks)->failed()) {
       const std::vector<BlockMemory> targets = pick(std::span(blocks), asked);
       const GetOutcome got = get(pick(keys, asked), targets, limits);
-      // A node older than wire version 5 reports an SSD block as a miss if it has no free DRAM to
-      // load it into.
+      // Retry the misses, because they may not be real. A node older than wire version 5 reports a
+      // miss when it has no free DRAM to load a block from SSD.
       ItemList missed;
       for (size_t i = 0; i < asked.size(); ++i) {
         outcome.merge(asked[i] - first, got, i);

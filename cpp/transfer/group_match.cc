@@ -8,8 +8,8 @@ namespace {
 // One request may cover this many blocks, summed over all KV groups.
 constexpr size_t kMessageBlocksMax = 64 * kBatchBlocksMax;
 
-// A Guess is a tensor-parallel size with which some blocks may have been written. `keys` has rank
-// 0's keys for that size.
+// Block keys depend on the writer's tensor-parallel size, which the reader does not know. A Guess
+// holds one candidate size and the keys that rank 0 would have used.
 struct Guess {
   std::vector<BlockKey> keys;
   uint16_t size;
@@ -20,8 +20,8 @@ struct GuessedBlock {
   size_t block;
 };
 
-// Returns the candidate blocks whose tensor-parallel shards are stored. It checks rank 0 if `first`
-// is set, and all other ranks otherwise.
+// Returns the candidate blocks that are stored. If the `first` flag is set, only tensor-parallel
+// rank 0 is checked. Otherwise all the other ranks are checked.
 std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBlock> left,
                                       bool first) {
   const auto ranks_of = [&](const GuessedBlock& one) {
@@ -124,8 +124,9 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// To save lookups, only the first KV group is looked up under every tensor-parallel size. The other
-// groups try the sizes that had hits, plus their own preferred size.
+// The writer's tensor-parallel size is unknown, so the first KV group is looked up with every
+// candidate size. To save lookups, each later group tries only its preferred size and the sizes
+// that had hits.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;

@@ -39,9 +39,9 @@ class ReadCounts {
   void add_unread(Unread cause, uint64_t blocks);
 
  private:
-  // A table entry holds 24 bits of a key's hash and an 8-bit count of its unread hits. Colliding
-  // keys overwrite each other, and racing threads may lose a count. At worst, a failed read goes
-  // uncounted.
+  // The table counts, for each key, the matches that no read has followed yet. An entry has a
+  // 24-bit hash and an 8-bit count. Collisions and races can lose an entry, but at worst a failed
+  // read then goes uncounted.
   static constexpr unsigned kIndexBits = 17;
   static constexpr uint32_t kTimesMax = 255;
   struct Entry {

@@ -55,8 +55,8 @@ struct CallLimits {
   Traffic* traffic = nullptr;  // `traffic` must be set if yield_until or idle_timeout is.
   Nanos yield_until = 0;       // Until this time, a save pauses while loads are pending.
   Nanos idle_timeout = 0;      // If not zero, the call times out after this long without progress.
-  // If not zero, this limits how many bytes one request may load from SSD. If the blocks exceed the
-  // limit or DRAM is full, they are left for follow-up requests (get_in_steps.h).
+  // If not zero, one request loads at most this many bytes from SSD. The client must ask again for
+  // any blocks that were not loaded (get_in_steps.h).
   uint64_t ssd_bytes_max = 0;
   WholeGet* whole_get = nullptr;  // When a get is split into chunks, they all share this object.
 
@@ -89,8 +89,8 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// Returns true once a put has spent a quarter of its timeout waiting for evicted blocks to be
-// written to SSD. From then on, evicted blocks are discarded, which frees DRAM faster.
+// Returns true if a put has waited too long (a quarter of its timeout) for evicted blocks to reach
+// the SSD. The node then discards evicted blocks instead, which frees DRAM faster.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
@@ -245,8 +245,8 @@ class Endpoint {
   // expected to be read soon by a decode engine.
   virtual void begin_handovers() = 0;
   // Asks servers older than the given wire version to evict this client's blocks by LRU. Use it if
-  // a prompt is stored as several block sequences, such as one per KV group, which those servers'
-  // adaptive policy would evict independently.
+  // a prompt has several block sequences, such as one per KV group. Those servers' adaptive policy
+  // could evict one sequence and leave the others useless.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
   // Sets the number of tokens per block, for the hit statistics.
   virtual void set_block_tokens(uint32_t tokens) = 0;
