@@ -33,7 +33,8 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    // The last batch of a request carries all of the request's keys here. Other batches carry none.
+    // A request's last batch holds all of the request's keys here, so that the whole prompt's
+    // access times can be refreshed at the end.
     std::vector<BlockKey> chain{};
   };
   void run();

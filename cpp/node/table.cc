@@ -100,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // Mark replicas from other nodes as reused, because a full SSD may admit only reused blocks.
-  // Otherwise a popular block could be refused there just because it changed nodes.
+  // A full SSD may accept only blocks that have been reused. Mark blocks copied from other nodes as
+  // reused, so that a popular block is not refused just because it is new to this node.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -181,8 +181,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // Briefly protect the block from eviction, as a put would. Cluster clients send a touch instead
-  // of a put when the block is already stored.
+  // Cluster clients send a touch instead of a put when the block is already stored. So protect the
+  // block from eviction briefly, as a put would.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -333,8 +333,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// The unpin's tombstone uses the inverted fingerprint as its key, so that it is not mistaken for a
-// removal of the block.
+// Unpins and removals are recorded in the same tombstone table. An unpin inverts the bits of the
+// block's hash, so that it is not mistaken for a removal.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -490,7 +490,8 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    // The eviction plan treats DRAM and SSD as one cache, so its victims count as SSD evictions.
+    // If the adaptive policy chose to drop the block from both DRAM and SSD, report an SSD
+    // eviction. Otherwise the block was lost because the SSD refused it.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;
