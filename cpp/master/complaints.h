@@ -26,8 +26,9 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Drops the clients' complaints that they cannot reach this node. Call it when the node stops
-  // reporting to the master, which shows that the clients' network is not at fault.
+  // Drops the clients' complaints that this node is unreachable. Call it when the master also loses
+  // contact with the node, because the fault then lies with the node and not with the clients'
+  // network.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);

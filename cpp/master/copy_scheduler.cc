@@ -11,9 +11,10 @@ namespace {
 
 using wire::CopyReason;
 
-// These limits bound the unfinished copy orders that have the same source node.
+// These limits cap the keys and bytes that are being copied from one node at a time.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-// A node's copy queue accepts about this many blocks from client requests and block accesses.
+// This is the approximate limit on blocks that wait to be copied from one node. Blocks queued by a
+// replica scan may exceed it.
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // One tick() rechecks at most this many under-replicated blocks.
 constexpr size_t kRecheckKeys = 16384;
@@ -71,9 +72,9 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// Makes the remaining nodes scan for under-replicated blocks after a node has left or failed. If
-// `repairs` is false, the blocks are counted but not copied. That is used after a drain, which has
-// already copied every block worth keeping.
+// Makes the remaining nodes scan for under-replicated blocks after a node has left or failed. Pass
+// false for `repairs` to only count those blocks. That is enough after a drain, because the drain
+// has already made the copies.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -91,21 +92,22 @@ void CopyScheduler::on_destination(Member& member) {
       if (other->copies.drain.progress.stage != wire::DrainStage::kRunning) drain_again(*other);
     } else if (other.get() == &member || other->copies.num_under_replicated > 0 ||
                other->node.version < 4) {
-      // Nodes older than wire version 4 are always scanned. They do not report block accesses, so
-      // the master may not know that they have under-replicated blocks.
+      // Always scan a node older than wire version 4. It does not report block accesses, so only a
+      // scan can find its under-replicated blocks.
       scan_soon(*other, true);
     }
   }
 }
 
-// The blocks of a node in a warm restart are not re-replicated, because the node brings them back.
-// In a full cluster, re-replication would only recreate replicas that were evicted on purpose.
+// A node keeps its blocks across a warm restart, so the restart does not trigger re-replication.
+// That also avoids recreating replicas that a full cluster has evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
   if (restart.away_for > 0) {
     if (std::exchange(copies.restarts, true)) return;
-    // If few nodes remain, blocks that are put during the restart may end up under-replicated.
+    // With few nodes left, new blocks may get too few replicas during the restart, so a repair is
+    // needed afterwards.
     const auto takes = [](const auto& row) { return row.second->is_destination(); };
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
@@ -259,8 +261,8 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   copies.drain.is_whole = delta.drains_all || member.state.disk_capacity_bytes == 0;
   copies.drain.since_join = is_first;
   copies.drain.progress.stage = wire::DrainStage::kRunning;
-  // Keep the previous drain's progress, so that the drain at shutdown does not copy the blocks that
-  // an operator's drain has already copied.
+  // A node may be drained twice: first by an operator, and then at shutdown. Keep the first drain's
+  // progress, so that no block is copied twice.
   if (before.is_whole) copies.drain.covered_until = before.covered_until;
   orders_.fail_all_to(member);
 }
@@ -277,8 +279,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
     const wire::Offer& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
-      // Do not forward a put. The other node received the same put, and would mistake a second
-      // access for reuse.
+      // Do not tell the other replica's node about a put. That node received the put itself, so it
+      // would count two accesses and conclude that the block was reused.
       if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
         unsent.push_back(delta.used[i]);
     }
@@ -289,7 +291,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // The limit leaves extra room for the under-replicated blocks that replica scans have queued.
+  // Raise the queue limit by the number of blocks that await repair, so that a large repair does
+  // not crowd out new copies.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -299,8 +302,8 @@ void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
 
 // ---- under-replicated blocks --------------------------------------------------------------------
 
-// Counts the block if it is under-replicated, and returns true if `member` should be the source of
-// a new copy. A block on a draining node is left for the drain to copy.
+// Records the block if it has too few replicas. Returns true if this node (`member`) should copy it
+// to another node. If a draining node holds the block, only that node copies it.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
@@ -329,8 +332,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      // Another node is now responsible for copying this block. The block is not in that node's
-      // queue yet, so schedule a replica scan to find it.
+      // Another node must now copy this block, but the block is not queued there. Schedule a scan
+      // of that node, which will queue it.
       scan_soon(**next, true);
   }
 }
@@ -354,8 +357,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   const auto reaches = [&](const Member& other) {
     return source.state.route != wire::Route::kOwnHost || other.host == source.host;
   };
-  // A copy may have failed because the destination cannot reach the source node. Seeding the
-  // chooser with the failure count makes the retry pick other destinations.
+  // Seed the choice of destination with the failure count, so that a retry picks other nodes. The
+  // previous destination may have been unable to reach the source.
   DestinationChooser chooser(members_.table(), queue.num_failures);
   const std::vector<UnderReplicatedBlock> some(
       queue.blocks.begin(),
@@ -366,7 +369,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     Replicas& replicas = all[i];
     if (!count_under_replicated(source, block, replicas)) continue;
     for (Member* const coming : orders_.destinations_of(block.key)) {
-      // A drain waits for the result of a copy that is already in flight, since that copy may fail.
+      // The block is already being copied. That copy may fail, so a drain waits for the result
+      // instead of counting it as a replica.
       if (block.reason == CopyReason::kDrain) return;
       replicas.count += replicas.has(*coming) ? 0 : 1;
       replicas.holders.push_back(coming);
@@ -416,7 +420,7 @@ void CopyScheduler::on_order_end(const CopyOrders::Flight& flight, const wire::O
 void CopyScheduler::take_hot(Member& member, const std::vector<wire::HotBlock>& hot) {
   if (hot.empty()) return;
   const std::vector<Replicas> all = replicas_of(hot, &wire::HotBlock::key);
-  // by_host maps each host to its node with the most room for replicas of hot blocks.
+  // On each host, pick the node that has the most room for hot blocks.
   std::unordered_map<uint64_t, Member*> by_host;
   for (const auto& [number, other] : members_.table()) {
     if (!other->is_destination()) continue;

@@ -26,8 +26,8 @@ namespace kvstore {
 
 class CopyScheduler {
  public:
-  // A hot block is replicated to at most this many nodes to spread its load. The limit does not
-  // apply to local replicas for hosts that read the block often.
+  // For load balancing, a hot block is copied to at most this many nodes. A host that reads the
+  // block often may still get a local replica beyond this limit.
   static constexpr size_t kSpreadReplicasMax = 8;
 
   CopyScheduler(Index& index, const Members& members) : index_(index), members_(members) {}
@@ -47,8 +47,8 @@ class CopyScheduler {
   // means that the index has the blocks of every node.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
-  // Handles a node's report at a standby master. The returned instructions contain only
-  // client-requested copies and block accesses from other nodes.
+  // Handles a node's report at a standby master. Only the leader repairs and drains, so the reply
+  // just passes on clients' copy requests and other nodes' block accesses.
   wire::CopyInstructions observe(Member& member, const wire::CopyDelta& delta);
   // Starts a term as leader: drops all work in progress, and schedules a scan of every node.
   void begin_term();

@@ -15,12 +15,13 @@ inline constexpr uint64_t kOrderBytes = uint64_t{8} << 20;
 class DestinationChooser {
  public:
   using Nodes = std::vector<Member*>;
-  // The candidate nodes are ranked again for each chunk of blocks, unless `once` is true.
+  // If `once` is true, the candidate nodes are ranked only once. Otherwise each chunk of blocks
+  // gets a new ranking.
   DestinationChooser(const MemberTable& peers, uint64_t salt, bool once = false)
       : all_(peers), salt_(salt), once_(once) {}
 
-  // Returns the best node to copy the block to, or null if there is none. A full node is skipped if
-  // the block is so old that the node would evict it next.
+  // Returns the best node to copy the block to, or null if there is none. An old block is not sent
+  // to a full node that would evict it right away.
   template <class Fits>
   Member* choose(const BlockKey& key, uint64_t bytes, Nanos age, const Nodes& holders,
                  Fits&& fits) {

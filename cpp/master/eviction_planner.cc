@@ -5,12 +5,12 @@
 namespace kvstore {
 namespace {
 
-// This limits the work per exchange() call. Processing prefix matches and choosing blocks to evict
-// each get a budget of this size.
+// To keep exchange() short, each call does at most this much work on queued prompts, and at most
+// this much on choosing blocks to evict.
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
-// These thresholds are fractions of a tenant's quota, and provide hysteresis. A tenant counts as
-// full once its usage reaches kAtQuota, and stays so until its usage falls below kBelowQuota.
+// A tenant counts as full once it uses the fraction kAtQuota of its quota. It stays full until its
+// usage drops below kBelowQuota, so that the state does not flap.
 constexpr double kAtQuota = 13.0 / 16, kBelowQuota = 0.5;
 
 void count_coming(MemberHints& node) {
@@ -81,8 +81,8 @@ Plan::Tenant EvictionPlanner::tenant_named(const std::string& name) {
   return tenants_.try_emplace(name, static_cast<Plan::Tenant>(tenants_.size() + 1)).first->second;
 }
 
-// Marks the tenants that have reached their quota, so that their new blocks evict only their own
-// old blocks. The SSD quota is used if there is an SSD tier, and otherwise the DRAM quota.
+// Marks the tenants that have reached their quota, so that they evict their own blocks rather than
+// other tenants'. The SSD quota applies if there is an SSD tier, and the DRAM quota otherwise.
 void EvictionPlanner::follow_quotas() {
   std::set<Plan::Tenant> at_quota;
   for (const wire::Quota& quota : tenancy_.quotas().value_or(std::vector<wire::Quota>{})) {

@@ -2,8 +2,8 @@
 // prompt, so the leading master computes the eviction plan (policy/plan.h) from the prefix matches,
 // and sends eviction hints in its replies to the nodes' reports.
 //
-// A node evicts a block marked "evict first" only when it needs space. New puts are therefore
-// steered to the nodes that hold such blocks, so that those blocks get replaced
+// A node keeps a block marked "evict first" until it needs the space. Puts are therefore directed
+// to nodes with such blocks, so that the least useful blocks are the ones replaced
 // (eviction/planned_order.h).
 //
 // All methods are thread-safe. A prefix match only queues its keys, and each exchange() call
@@ -26,9 +26,9 @@ class EvictionPlanner final : public Plan::Store {
   // Removes and returns the queued prompts, which a standby master forwards to the leader.
   std::vector<wire::Prompt> take_prompts();
 
-  // Updates the eviction plan from a node's report, and returns that node's eviction hints. Call it
-  // for every report. If `leads` is false, the plan is discarded, because only the leader plans
-  // evictions.
+  // Processes a node's report, and returns hints on which blocks that node should keep or evict.
+  // Call it for every report. Only the leader plans evictions, so a standby master (`leads` is
+  // false) discards its plan.
   wire::EvictionPlan exchange(const MemberTable& members, const wire::Report& report,
                               std::span<const StripeDelta> deltas, bool leads, Nanos now);
 

@@ -16,7 +16,7 @@ Holdings::Size ClusterHoldings::size() const {
   sum.blocks = index_.usage().blocks;
   for (const wire::NamespaceUse& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
-  // All nodes follow the same eviction plan, so its state is taken from the most recent report.
+  // Every node reports the same cluster-wide eviction state, so only the newest report is used.
   Nanos latest = 0;
   const auto lock = members_.lock();
   for (const auto& [number, member] : members_.table()) {

@@ -12,8 +12,8 @@ namespace {
 constexpr uint32_t kAbsent = UINT32_MAX;
 // Hash tables have at least this capacity, to avoid frequent resizes while the index is small.
 constexpr uint32_t kCapacityMin = 128;
-// This is the prefetch distance in keys. A key's hash table is prefetched 2 * kAhead keys before
-// the key is used, and its entry kAhead keys before.
+// Lookups prefetch memory for upcoming keys: the hash table 2 * kAhead keys in advance, and the
+// entry kAhead keys in advance.
 constexpr size_t kAhead = 12;
 
 // sweep() releases the table's mutex after this many entries.
@@ -268,8 +268,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns the replica's IncarnationState, which identifies its node. Returns null if the replica is
-// stale, or if its node is restarting and `hidden_too` is false.
+// Returns the state of the node that holds this replica, or null if the replica is stale. A
+// restarting node also yields null, unless `hidden_too` is true.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -363,7 +363,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    // `last` is the previous replica's node. Further replicas on that node skip the searches below.
+    // Remember the previous replica's node, to avoid repeating the list searches for the same node.
     std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;

@@ -66,8 +66,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Returns a new id (incarnation) for tagging the replicas that a node is about to report. Passing
-  // the id to end() later invalidates all of them at once. Returns kNone if no ids are left.
+  // Starts a new set of index entries for a node, and returns the set's id. Passing the id to end()
+  // later invalidates the whole set at once. Returns kNone if no ids are left.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void strike_off(NodeNumber node);
@@ -77,8 +77,8 @@ class Index {
     BlockEvent block;
     Incarnation incarnation = kNone;
   };
-  // Applies block events, which must be in chronological order. An event is ignored if end() or
-  // strike_off() has already invalidated its incarnation id.
+  // Applies block events, which must be in chronological order. Stale events, such as those of a
+  // node that has left, are ignored (see end() and strike_off()).
   void apply(std::span<const Event> events);
 
   // Returns the nodes that hold each key, in order. If `run` is true, the result ends before the
@@ -94,12 +94,13 @@ class Index {
     std::span<const NodeNumber> without;  // The search ignores these nodes.
     bool run = false;                     // If set, the search stops at the first missing block.
   };
-  // Finds the tensor-parallel (TP) size with which each block was stored. writers[i] becomes the
-  // first TP size in `wanted.sizes` for which keys[i] has all shards, or 0. The nodes with those
-  // shards are added to `holders`.
+  // Finds the tensor-parallel (TP) size at which each block is cached, trying `wanted.sizes` in
+  // order. writers[i] is the first size with all shards of keys[i] present, or 0 on a miss. The
+  // nodes that hold those shards are added to `holders`.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
-  // Returns true if the key is still indexed, but each replica is stale or on a restarting node.
+  // Returns true if the key is in the index but cannot be read, because its replicas are all stale
+  // or on restarting nodes.
   bool is_lost(const BlockKey& key) const;
   // Returns how many leading keys each node holds, longest prefix first. Nodes that lack the first
   // key are left out.

@@ -31,7 +31,8 @@ IndexFeed::Applied IndexFeed::apply(Member& member, std::span<const StripeDelta>
   return Applied::kYes;
 }
 
-// Finishes a stripe's resync: the new snapshot replaces the stripe's earlier index entries.
+// Called when a node has finished resending one partition (stripe) of its block table. The new
+// index entries replace the old ones.
 void IndexFeed::complete(MemberStripes& member, uint32_t number) {
   MemberStripes::Stripe& stripe = member.stripes[number];
   if (!stripe.filling) return;

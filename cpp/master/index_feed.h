@@ -13,8 +13,8 @@
 
 namespace kvstore {
 
-// A StripeDelta carries either ordered changes to one stripe of a node's table, or a piece of that
-// stripe's snapshot.
+// A StripeDelta updates the index for one partition (stripe) of a node's block table. It holds
+// either incremental changes or part of a full snapshot.
 struct StripeDelta {
   uint32_t stripe = 0;
   bool begins = false;

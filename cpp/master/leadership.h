@@ -24,9 +24,9 @@ class Leadership {
     const std::lock_guard lock(mutex_);
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
-  // Updates the state, and returns true if this master has just become the leader. The state
-  // expires at the given deadlines, so that a master cannot keep acting as leader after a long
-  // pause.
+  // Updates the leadership state, and returns true if this master has just become the leader. The
+  // state expires at the given deadlines, so that a master that was frozen does not wake up
+  // believing that it is still the leader.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);
@@ -51,8 +51,8 @@ class Leadership {
   void set_behind(bool behind) { behind_.store(behind); }
   bool behind() const { return behind_.load(); }
   Nanos settles_in(Nanos now) const { return std::max<Nanos>(0, settles_at_.load() - now); }
-  // Returns true if all nodes have had time to join, this process has not been frozen, and no other
-  // master reaches more nodes.
+  // Returns true if this master should know all nodes by now. That is not the case just after it
+  // starts or resumes from a freeze, or if another master reaches more nodes.
   bool settled(Nanos now) const {
     return now > settles_at_.load() && now < awake_until_.load() && !behind();
   }

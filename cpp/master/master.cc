@@ -21,8 +21,8 @@ Master::Master(uint64_t seed, const SilenceLimits& limits, Nanos now)
 void Master::on_event(Member& member, Members::Event event) {
   using enum Members::Event;
   tenancy.set_counted(member, event != kGone && !member.node.suspect);
-  // Reset an unresponsive node's count of under-replicated blocks. Other nodes with the same blocks
-  // now count them, so they would be counted twice.
+  // When a node becomes unresponsive, other nodes take over counting its under-replicated blocks.
+  // Reset its own count, so that no block is counted twice.
   if (event == kSuspect) member.state.under_replicated_blocks = 0;
   if (event == kSuspect) complaints.on_silence(member.node.epoch);
   if (event == kGone) {
@@ -138,8 +138,8 @@ void Master::note_complaints(wire::Complaints said, Nanos now) {
   complaints.add(said, now);
 }
 
-// A master that found no persisted node list cannot know which nodes exist. It reports its list as
-// incomplete until all running nodes have had time to join.
+// Without a persisted node list, the master cannot know which nodes exist. It therefore tells
+// clients that its list is incomplete until all running nodes have had time to join.
 void Master::describe_membership(const std::string& digest, wire::Located* located,
                                  Nanos now) const {
   const auto lock = members_.lock();
@@ -217,7 +217,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.namespaces = namespaces.changed_since(&reply.updates_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
-  // Only the leader counts under-replicated blocks. The node relays the count to the standbys.
+  // Only the leader counts under-replicated blocks. Standby masters learn the count from the node's
+  // reports.
   if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
   if (report.leaves) {
     registry.leave(*member);
@@ -283,8 +284,8 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // The leader's eviction plan needs each prompt before all its blocks are stored. A standby master
-  // therefore forwards its prompts in every reply, and the node relays them to the leader.
+  // The leader plans evictions, so it must learn of each prompt quickly, before the prompt is fully
+  // stored. A standby master therefore forwards its prompts through the node in every reply.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

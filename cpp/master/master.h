@@ -68,8 +68,8 @@ class Master {
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;
   uint64_t member_changes() const { return members_.changes(); }
-  // Returns a version that changes whenever clients should refetch the node list. Its lowest bit is
-  // settled().
+  // Returns a version that changes whenever clients should refetch the node list. The version is
+  // odd if the master's index is complete.
   uint64_t map_version(Nanos now) const;
   // Returns true if the index is complete: all nodes have had time to join, and have reported all
   // their blocks.
@@ -98,8 +98,8 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics summed over all masters, or only this master's if `own` is true.
-  // `tenant` filters only this master's statistics, so the caller must filter the sum again.
+  // Returns the hit statistics of all masters, or of this master alone if `own` is true. Other
+  // masters' statistics are not filtered by `tenant`, so the caller must filter the result.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

@@ -20,8 +20,8 @@ namespace kvstore {
 struct MemberStripes {
   struct Stripe {
     std::optional<Index::Incarnation> current;
-    // `filling` is the id that tags new index entries while a node resends its block list. Until
-    // that finishes, lookups still see the old entries.
+    // While a node resends its block list, the new index entries are tagged with this id. The old
+    // entries stay visible until the list is complete, so lookups do not miss.
     std::optional<Index::Incarnation> filling;
   };
   // This mutex guards the next three fields. It comes after Members::lock() in the lock order.
@@ -68,7 +68,7 @@ struct MemberCopies {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
-    // In a drain, count.young is the number of under-replicated blocks that remain to be copied.
+    // While the node is draining, count.young is the number of blocks that still need copying.
     wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
@@ -82,8 +82,8 @@ struct MemberCopies {
     Nanos retry_at = kNever, backoff = 0;
     uint64_t num_failures = 0;
   } queue;
-  // This is the node's share of the cluster's under-replicated blocks. A block that several nodes
-  // hold is counted at only one of them.
+  // This is the number of under-replicated blocks attributed to this node. Each block is attributed
+  // to only one node, so the counts add up to the cluster's total.
   uint64_t num_under_replicated = 0;
 
   struct Drain {
@@ -112,8 +112,8 @@ struct MemberRecord {
   bool has_changed = false, is_stored = false;
   // An absent node is offline and hidden from clients. If it rejoins, it gets a new Member object.
   bool is_absent = false;
-  // These ids identify the deferred block removals that were sent on the node's current connection
-  // and are not acknowledged yet.
+  // The node has been sent these missed block removals on its current connection, but has not
+  // acknowledged them yet.
   std::set<uint64_t> missed_sent;
 };
 
@@ -132,11 +132,11 @@ struct MemberHints {
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  // num_unsent is the number of "evict first" hints queued for this node. num_sent is the number
-  // sent in the latest reply.
+  // These count the blocks that the node should evict first: those that it has not been told about
+  // yet, and those named in the latest reply.
   uint64_t num_unsent = 0, num_sent = 0;
-  // coming_bytes estimates the space that the pending evict-first hints will free. It may be read
-  // without the mutex.
+  // coming_bytes estimates the size of the blocks that this node is about to be told to evict
+  // first. It may be read without the mutex.
   std::atomic<uint64_t> coming_bytes{0};
 };
 

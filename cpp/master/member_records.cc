@@ -12,8 +12,8 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// A deferred block removal counts as at least this many keys towards the key limit, so that many
-// tiny removals cannot flood the master's state store.
+// The removals saved for offline nodes are limited by their number of keys. Each request is charged
+// at least this many keys, so that tiny requests cannot flood the master's state store.
 constexpr size_t kDeferralKeysMin = 64;
 // Small deferred block removals are merged into larger entries. Merging stops at this many keys,
 // because etcd limits the size of a value.
@@ -197,9 +197,8 @@ bool MemberRecords::defer_all(uint64_t epoch, const std::string& digest, uint64_
   return !unstored_.contains(key_of(kDeferralPrefix, name));
 }
 
-// Adds a block removal that is deferred for offline nodes. As in an LSM tree, four entries of
-// similar size are merged into one. This keeps the number of entries small, and rewrites each key
-// only a few times.
+// Saves a block removal for offline nodes. Saved removals are compacted as in an LSM tree: four
+// entries of similar size become one, so that the state store holds few entries.
 void MemberRecords::merge(Deferral deferral) {
   const auto kind_of = [](const Deferral& of) {
     return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
@@ -270,8 +269,7 @@ void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
     by_tenant[deferral.tenant] += weight_of(deferral.missed);
     by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
   }
-  // Pick the tenant with the largest backlog, and then that tenant's namespace with the largest
-  // backlog.
+  // Find the tenant with the most pending block removals, and pick its namespace that has the most.
   const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
   for (const auto& [epoch, keys] : members)
     put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
@@ -319,8 +317,8 @@ void MemberRecords::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
-      // Keep the record until its kReplaced state is persisted. Before that, another master may
-      // still add block removals to it.
+      // Do not erase the record until the state store shows that its node was replaced. Until then,
+      // another master may still save block removals for that node.
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
     } else if (record.state == State::kReplaced
                    ? !has_storage(record.storage)
@@ -381,8 +379,8 @@ MemberRecords::Writes MemberRecords::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
-  // Put deletions last, because the state store may fail partway through the writes. If entries
-  // were merged, the merged entry must be stored before the originals are deleted.
+  // Order the deletions after the other writes. If the state store fails partway through, a merged
+  // entry is then never lost together with the entries that it replaces.
   std::ranges::stable_partition(writes.in_order,
                                 [](const auto& each) { return each.second.has_value(); });
   return writes;

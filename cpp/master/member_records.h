@@ -43,12 +43,12 @@ class MemberRecords {
  public:
   // At most this many records of expired members are kept. The oldest are erased first.
   static constexpr size_t kAwayMax = 256;
-  // The master saves at most this many removed keys for an offline node. If there are more, the
-  // node must drop a whole namespace when it returns. kStruckOffKeysMax applies once the node's
-  // membership has expired.
+  // The master remembers up to kMissedKeysMax keys that were removed while a node was offline.
+  // Beyond that, the node must drop a whole namespace when it returns. The second, lower limit is
+  // for nodes whose membership has expired.
   static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
-  // This limits the total number of "drop namespace" orders saved for offline nodes. Above the
-  // limit, the node with the most orders must drop all its blocks instead.
+  // Offline nodes can have at most this many pending orders to drop a namespace, in total. Beyond
+  // that, the node with the most orders is told to drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
   // Journal positions are kept for this many disks. The least recently updated is dropped first.
   static constexpr size_t kDisksMax = 4096;
@@ -88,8 +88,8 @@ class MemberRecords {
   bool has_storage(std::span<const uint64_t> storage) const;
   // Erases the record of a node that cannot return with its old blocks.
   void erase(uint64_t epoch);
-  // Returns true once the state store lists the node as active. By then, this master has also read
-  // all block removals that the node missed while it was offline.
+  // Returns true once the state store lists the node as active. This implies that the master has
+  // loaded all block removals that the node missed while offline.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
@@ -99,9 +99,9 @@ class MemberRecords {
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the offline nodes that must later be sent a block removal (or an unpin, if `unpins` is
-  // true) in this namespace. Nodes that already have such an order for the whole namespace are
-  // skipped.
+  // Returns the offline nodes that must be told later about a block removal in this namespace. A
+  // node that will drop the whole namespace anyway is left out. If `unpins` is true, the same
+  // applies to unpinning blocks.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
   // Saves a block removal for delivery to nodes that are offline. Pass the result to has_read() to
   // learn whether the removal has been persisted.

@@ -62,9 +62,9 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   return &member;
 }
 
-// Returns true if the node must not join now, because its disk may be a clone of another node's
-// disk, such as a volume snapshot. A clone is provably outdated only once the original's journal
-// has advanced, so until then the node waits.
+// Returns true if the node must not join yet, because its disk may be a clone (such as a volume
+// snapshot) of another node's disk. The clone and the original look alike until the original is
+// written to, so the node must wait.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -85,8 +85,8 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // Report outdated disks only while the master's state store is readable. The report makes the
-  // node exit, so it must not be based on stale data.
+  // A node exits when it is told that its disks are outdated. Tell it only while the master's state
+  // store is readable, so that the verdict rests on current data.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -97,8 +97,8 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // An old journal position is harmless if the same node process also reported the newer one. The
-    // node has merely reported to another master since it sent this Join.
+    // The disk only looks outdated if this same process reported the newer journal position. That
+    // happens when the node reports to another master while its Join request is pending.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
@@ -114,9 +114,9 @@ void MemberRegistry::store_positions(const Member& member) {
   }
 }
 
-// Returns which blocks a joining node must drop (kEverything or kDisks), or null for none. Blocks
-// must be dropped if the master has erased the node's record, because the record listed the block
-// removals that the node missed.
+// Returns which blocks a joining node must drop (kEverything or kDisks), or null for none. If the
+// node's record has been erased, the master no longer knows which blocks were removed during its
+// absence, so any of them could be stale.
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
@@ -133,9 +133,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// Handles a node that returns from an upgrade without its disks, by saving an order to empty those
-// disks if they reappear. Disks written before wire version 5 need this order, because the master
-// cannot otherwise detect that they are stale.
+// Handles a node that comes back from an upgrade without its disks. The master cannot tell whether
+// disks from before wire version 5 are stale, so it records that they must be emptied if they ever
+// return.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -205,7 +205,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    // A report may be stale, so only a Join request can displace a node that is still responsive.
+    // Only a Join request may replace a node that is still responsive. A periodic report may not,
+    // because it could be stale.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -218,14 +219,15 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// Retires an old node (`before`) whose address a new node (`member`) has taken. The old node's
-// record is kept if its disks or DRAM pool could return at another address.
+// Retires the old node, `before`, because a new node now uses its address. The old node's record is
+// kept if its disks or DRAM pool could reappear at another address.
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
   member_records_.forget(before.node.epoch);
   const auto is_disk = [&](uint64_t id) { return member_records_.position_of(id).has_value(); };
-  // The old node's DRAM pool counts as lost if a new node on the same host has not reused it.
+  // The new node is on the same host but did not take over the old node's DRAM pool, so treat that
+  // pool's blocks as lost.
   if (member_records_.is_known() && before.node.version >= 5 && before.host == member.host &&
       std::ranges::none_of(storage, is_disk))
     member_records_.defer_all(before.node.epoch, wire::Missed::kEverything);
@@ -259,8 +261,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// Replaces a "drop all blocks" order with one "drop namespace" order for each namespace on the
-// node. Nodes of wire version 4 understand only the second form.
+// Nodes of wire version 4 do not understand the order to drop all blocks, so this function replaces
+// it with one order per namespace.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -415,9 +417,9 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// Erases obsolete node records that reappeared when the state store was restored from a backup. A
-// record is obsolete if its node has since restarted and applied the record's deferred block
-// removals.
+// Restoring the state store from a backup can bring back the records of a running node's earlier
+// processes. This function erases them again, because the node has already applied the block
+// removals that they list.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;

@@ -33,7 +33,7 @@ class MemberRegistry {
   // Updates the member's record from a report, and fills in the membership fields of the reply.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
   // Marks the node as offline, so that clients can remove blocks without reaching it. Does nothing
-  // unless can_be_owed(member) is true.
+  // if the master cannot save those removals for the node (see can_be_owed()).
   void mark_absent(Member& member);
   // Returns true if block removals can be deferred while this node is offline. That needs a master
   // with a state store, and a node of wire version 4 or later.

@@ -43,8 +43,8 @@ void Namespaces::on_report(const wire::Report& report,
     if (lives) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // Recreate the entry of an expired namespace that is in use again. Only the usage report reveals
-  // this, because nodes do not resend an unchanged namespace version.
+  // If an expired namespace is in use again, recreate its entry. This is detected from the node's
+  // usage statistics, because a node sends a namespace's version only when it changes.
   for (const wire::NamespaceUse& use : report.uses) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -102,8 +102,8 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // Clearing must raise the version to at least 2. Namespaces start at version 1, even those that
-  // no node has reported yet.
+  // Every namespace starts at version 1, even if the master has not heard of it yet, so a cleared
+  // namespace needs at least version 2.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }

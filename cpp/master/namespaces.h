@@ -38,9 +38,8 @@ class Namespaces {
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
   void forget(const Member& member);
-  // Returns true if a node that is now offline may return with blocks of the namespace. The
-  // namespace must then stay listed, so that an operator can clear it.
-  // REQUIRES: Members::lock() is held.
+  // Returns true if an offline node may still hold blocks of the namespace. Such a namespace must
+  // stay listed, so that an operator can clear it. REQUIRES: Members::lock() is held.
   bool may_be_held(const std::string& digest, const MemberTable& members,
                    const MemberRecords& member_records) const;
   // Returns the versions that have changed since the cursor `*seen`, and advances the cursor.

@@ -1,7 +1,6 @@
-// OtherMasters holds the hit statistics and client complaints of the cluster's other masters. Each
-// master sees only its own clients, and masters do not connect to each other, so the nodes relay
-// these figures (member/match_relay.h).
-// All methods are thread-safe. The class reads no clock: callers pass `now`.
+// OtherMasters holds the hit statistics and client complaints of the cluster's other masters.
+// Masters do not connect to each other, so the nodes relay this data (member/match_relay.h). All
+// methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <algorithm>
@@ -31,8 +30,8 @@ class OtherMasters {
     return now >= due && send_at_.compare_exchange_strong(due, now + timing.master.share_counts);
   }
 
-  // Records another master's counts. Updates relayed by different nodes can arrive out of order, so
-  // the higher count wins. `version` is the wire version of the relaying node.
+  // Records another master's counters. Updates can arrive out of order, so the higher value is
+  // taken as the newer one. `version` is the wire version of the node that relayed them.
   void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {

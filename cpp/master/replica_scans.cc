@@ -46,9 +46,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   copies.repair_due = false;
 }
 
-// Returns the age of the oldest block that any destination node would keep. Older blocks are not
-// worth copying. The node passed as `without` is ignored, and the result is kNever if no other node
-// exists.
+// Returns the maximum age of a block that is worth copying off the given node. Every other node
+// would evict an older block at once. Returns kNever if there is no other node.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {

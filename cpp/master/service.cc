@@ -8,8 +8,8 @@
 namespace kvstore {
 namespace {
 
-// Clients of wire version 1 know nothing about drains. A draining node is therefore flagged as
-// suspect (unresponsive), which makes those clients prefer other nodes.
+// Clients of wire version 1 do not know about draining. Report a draining node to them as
+// unresponsive, so that they prefer other nodes.
 std::vector<wire::ClusterNode> nodes_of(const std::vector<MemberStatus>& members) {
   std::vector<wire::ClusterNode> nodes;
   nodes.reserve(members.size());
@@ -24,9 +24,8 @@ std::vector<wire::NodeState> states_of(const std::vector<MemberStatus>& members)
   return states;
 }
 
-// Adds a prefix match to the hit statistics, and returns the number of blocks hit. Counting stops
-// at the first unusable block: one that is stored only on unresponsive nodes, or one that lacks the
-// shard of some tensor-parallel rank.
+// Adds a prefix match to the hit statistics, and returns the number of blocks hit. A block counts
+// as a miss if all its nodes are unresponsive, or if a tensor-parallel rank's shard is missing.
 uint32_t count_hit_stats(Master& master, const wire::Locate& message, const wire::Located& located,
                          HitStats::Space& space, Nanos now) {
   size_t hits = 0, on_disk = 0;
@@ -66,8 +65,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a prefix match for a model with KV cache groups. The hit statistics count only the first
-// group, so this leaves that group's keys in `message`.
+// Answers a prefix match for a model with several KV cache groups. Afterwards `message` holds the
+// first group's keys, because only that group counts in the hit statistics.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -124,8 +123,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // List offline nodes only for clients older than wire version 4. These clients cannot defer a
-    // block removal, so hiding a node would make them silently leave its replica behind.
+    // Hide offline nodes from clients of wire version 4 or later. Older clients must still see
+    // them, or they would report a block as removed while an offline node still has it.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);

@@ -18,8 +18,8 @@ struct ShardReplica {
   // resends its block list (see index.h).
   uint32_t incarnation = kNoIncarnation;
   uint8_t rank = 0, world_size = 0;
-  // on_disk is not a bool, because ShardList may overlay this struct with heap metadata, whose
-  // bytes are not valid bool values.
+  // on_disk is not a bool, because ShardList may reuse this memory for other data, and a bool must
+  // hold only 0 or 1.
   uint8_t on_disk = 0;
   uint8_t unused = 0;
   bool is_of(Shard shard) const { return rank == shard.rank && world_size == shard.world_size; }

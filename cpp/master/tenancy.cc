@@ -80,8 +80,8 @@ void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses
   if (uses.empty()) return;
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceUse& use : uses) {
-    // Skip unknown namespaces without blocks, so that a joining node does not revive expired
-    // namespaces.
+    // Ignore an unknown namespace that has no blocks. It may have expired, and a joining node
+    // should not bring it back.
     if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;

@@ -190,8 +190,7 @@ std::pair<int, int> write_manifest(Node& node) {
 }
 
 // Opens a node. In a warm restart, the `claim_pool` callback takes over the previous process's
-// memory pool. The callback runs only after the disks have opened, so that a disk error does not
-// lose the pool.
+// memory pool. The disks are opened first, so that a disk error leaves that pool untouched.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -299,8 +298,8 @@ void Store::finish_close() {
   // and the transfers have been cancelled.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // Stop waiting on Ctrl-C. A call that is still running will finish closing the store when it
-      // returns.
+      // If the user presses Ctrl-C, give up the wait. The call that is still running will finish
+      // closing the store.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }

@@ -23,8 +23,8 @@
 
 namespace kvstore {
 
-// The GIL is not released for memory copies below this size. Such a copy takes up to about 50 us,
-// which is less than reacquiring a contended GIL would cost.
+// Memory copies below this size keep the GIL, because they take at most about 50 us and reacquiring
+// the GIL could take longer.
 inline constexpr uint64_t kShortCopyBytes = uint64_t{256} << 10;
 
 // A blocked call lets Python's signal handlers run at this interval.
@@ -192,9 +192,9 @@ class Store {
   Store(const Store&) = delete;
   Store& operator=(const Store&) = delete;
 
-  // This guard keeps the store open during one method call, by making close() wait. If a Python
-  // finalizer calls close() on the same thread, waiting would deadlock, so the guard's destructor
-  // finishes the close instead.
+  // This guard makes close() wait until the current method call has returned. If close() is called
+  // from within that call, for example by a Python finalizer, waiting would deadlock. The guard's
+  // destructor then closes the store instead.
   //
   // The constructor raises ForkedStore or StoreClosed.
   class Call {
@@ -207,9 +207,9 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Calls `work` with the store's transport, and returns its result. A store's first request must
-    // go through this function, which switches to the cluster transport if the server turns out to
-    // be a master.
+    // Calls `work` with the store's transport, and returns its result. If the server turns out to
+    // be a master, this function switches to the cluster transport, so a store's first request must
+    // use it.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });

@@ -50,9 +50,9 @@ struct Place {
 
 // This class keeps Python objects alive while C++ uses their memory.
 //
-// A generic buffer such as a bytearray is held through a Py_buffer, so that it cannot be resized.
-// Arrays and tensors are held by a cheaper plain reference, since NumPy refuses to resize a
-// referenced array.
+// A buffer must not be resized while C++ uses it, so a bytearray or similar object is locked
+// through a Py_buffer. Arrays and tensors get a cheaper plain reference, because NumPy refuses to
+// resize a referenced array.
 class Exports {
  public:
   Exports() = default;

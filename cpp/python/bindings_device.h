@@ -24,8 +24,8 @@ class DeviceArrays {
 
  private:
   const Device* device_ = nullptr;
-  // These arrays determine which CUDA streams a transfer waits for. Only one torch tensor is kept,
-  // because all tensors use torch's current stream.
+  // A transfer waits for the CUDA streams of these arrays. All torch tensors share torch's current
+  // stream, so one tensor stands in for all of them.
   std::vector<pybind11::object> arrays_;
 };
 

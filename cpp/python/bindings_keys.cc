@@ -24,8 +24,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Inputs of at least these sizes (about 50 us of work) release the GIL. Shorter work keeps it,
-// because reacquiring it from a busy thread costs up to 5 ms.
+// The GIL is released for inputs of at least these sizes (about 50 us of work). For smaller inputs
+// it is not worth it, because getting the GIL back can take 5 ms.
 constexpr size_t kLongHashBytes = size_t{64} << 10;
 constexpr size_t kLongChecksumBytes = size_t{1} << 20;
 

@@ -42,8 +42,8 @@ class Buffers {
 
   // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // Returns the address ranges that are compared to detect two calls using the same memory. For a
-  // paged KV cache, only one byte of each page is returned, to keep the comparison fast.
+  // Returns the address ranges used to detect that two calls share memory. To keep that check fast,
+  // each KV cache page is represented by a single byte.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
   // Returns null for CPU memory. Blocks on a GPU must be accessed only through the returned object.
   const DeviceUse* device() const { return device_.get(); }
@@ -52,7 +52,8 @@ class Buffers {
  private:
   Exports exports_;
   std::vector<BlockMemory> blocks_;
-  // For a paged KV cache, this list refers to one byte of each page. Otherwise it is empty.
+  // One byte stands in for each KV cache page, so that checking two calls for shared pages is fast.
+  // The list is empty for other buffers.
   std::vector<BlockMemory> marks_;
   std::unique_ptr<DeviceUse> device_;
 };

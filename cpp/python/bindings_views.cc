@@ -220,7 +220,8 @@ class Leases {
                      [&] { held_ = transport_->release(*batch_) == Released::kHeld; });
     }
     transport_.reset();
-    // Drop the batch now, so that it cannot keep a dead node's shared memory mapped.
+    // Drop the leased blocks now, because they would keep the node's shared memory mapped even
+    // after the node has died.
     batch_.reset();
     return held_;
   }
@@ -237,8 +238,8 @@ class Leases {
 
   const std::shared_ptr<Store> store_;
   std::shared_ptr<Transport> transport_;  // release() resets this pointer.
-  // Running calls use this reference, because another thread may reset transport_. It stays valid
-  // while the store is open.
+  // Methods use this reference instead of transport_, because release() may reset transport_ from
+  // another thread. The reference is valid while the store is open.
   Transport& maker_ = *transport_;
   std::shared_ptr<LeaseBatch> batch_;  // release() resets this pointer.
   std::vector<uint64_t> lengths_;
@@ -333,8 +334,8 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Acquires read leases or write reservations. Also returns the transport that acquired them,
-// because they must be released through it even if the store switches transports.
+// Acquires read leases or write reservations, and also returns the transport used. The caller must
+// release them through that same transport, even if the store has since switched to another.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));

@@ -28,7 +28,8 @@ class Revocations {
       const auto at = generations_.find(tenant);
       const bool is_new = at == generations_.end();
       if (generation <= (is_new ? 0 : at->second)) continue;
-      // Cap the size of the map. No real revocation is lost, because masters enforce the same cap.
+      // Cap the number of tenants. Masters enforce the same cap, so no valid revocation is dropped
+      // here.
       if (is_new && generations_.size() == wire::kTenantsMax) continue;
       generations_[tenant] = generation;
       changes_.fetch_add(1);

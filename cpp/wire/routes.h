@@ -24,9 +24,9 @@ class Routes {
   Descriptor socket_;
 };
 
-// Returns whether this NIC's sysctls make it safe to bind a socket to it. By default, another NIC
-// on the same subnet may answer ARP for this NIC's address, and the bound socket would then miss
-// its packets.
+// Returns whether the kernel's settings make it safe to bind a socket to this NIC. With the
+// defaults, another NIC on the same subnet may answer ARP requests for it, so packets would arrive
+// on the wrong NIC.
 bool stands_alone(const LocalAddress& local);
 // Makes an accepted socket reply through the NIC that the client connected to. If several NICs
 // share a subnet, the kernel would otherwise send all replies through the first one.

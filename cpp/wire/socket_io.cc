@@ -20,8 +20,8 @@ constexpr size_t kDescriptorsMax = 4;  // One message can pass this many file de
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// Returns the flags for the next send or receive. If the deadline is near, a blocking call could
-// overshoot it, so this function waits with ppoll() and returns MSG_DONTWAIT.
+// Returns the flags for the next send or receive. A blocking call could run past a deadline that is
+// close, so in that case this function waits with ppoll() and returns MSG_DONTWAIT.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();

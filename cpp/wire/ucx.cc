@@ -108,8 +108,8 @@ Fabrics Fabric::open_all(std::string* error) {
   return fabrics;
 }
 
-// Lists the active RDMA NICs that UCX may use. Without RDMA, lists the TCP devices if
-// UCX_NET_DEVICES names more than one.
+// Lists the active RDMA NICs that UCX may use. If there are none, it lists the TCP devices instead,
+// but only if the user has named several in UCX_NET_DEVICES.
 bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context("", error)) return false;
   const std::string printed = resources();
@@ -150,8 +150,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   const auto set = [&](const char* name, const std::string& value, const char* what) {
     return worked(library_.modify_config(config, name, value.c_str()), what, error);
   };
-  // On Soft-RoCE, use TCP instead of RDMA datagrams for UCX's control messages. UCX aborts the
-  // process if it sends a datagram while the link is down.
+  // On Soft-RoCE, send UCX's control messages over TCP, because UCX aborts the process if it sends
+  // an RDMA datagram while the link is down.
   const std::string netdev = soft_roce_netdev(nic_);
   if (!netdev.empty() && !set("TLS", "\\rc_verbs,tcp:aux", "disable datagram transports"))
     return false;
@@ -171,8 +171,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
     return false;
-  // Shorten UCX's receive queues to save memory. They hold 4,096 buffers of 8 KiB by default, and
-  // RDMA reads do not use them.
+  // Shorten UCX's receive queues to save memory (4,096 buffers of 8 KiB by default). This is safe
+  // because RDMA reads do not use those queues.
   if (is_rdma(nic_) && ucx_settings("_RX_QUEUE_LEN").empty() &&
       !set("IB_RX_QUEUE_LEN", "512", "shorten its queues"))
     return false;
@@ -184,8 +184,8 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// Reopens the UCX context without AWS EFA devices, unless the user has opted in to EFA. On EFA, a
-// read that was reported as failed may still write to its buffer later.
+// Reopens the UCX context without AWS EFA devices, unless the user has asked for them. EFA is
+// unsafe because a failed read may still overwrite its buffer later.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;

@@ -85,8 +85,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // This flag is true once the node's whole memory pool is registered with this NIC. Until then,
   // each RDMA read would have to register its own buffer.
   std::atomic<bool> has_pool{false};
-  // This flag is true during an RDMA memory registration, which can hold the mutex for minutes.
-  // Reads poll the flag before locking the mutex, so that they can still time out.
+  // This flag is true while memory is being registered for RDMA, which can hold the mutex for
+  // minutes. Readers wait on the flag instead of blocking on the mutex, so that they can still time
+  // out.
   std::atomic<bool> is_held_up{false};
 
   // A StagingBuffer is an RDMA bounce buffer. It lives as long as the Fabric, because registering
@@ -115,9 +116,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t bytes;
     const std::string* key;  // The remote key must cover the whole source range.
   };
-  // Reads from the peer at `address`, and returns kDone if every copy completed. After the
-  // deadline, RDMA reads in flight get a grace period (timing.network.rdma_finish), because
-  // cancelling them would close the connection.
+  // Reads from the peer at `address`, and returns kDone if every copy completed. Cancelling an RDMA
+  // read closes the connection, so reads in flight may run briefly past the deadline
+  // (timing.network.rdma_finish).
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -141,8 +142,10 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     size_t users = 0;
     size_t posted = 0;   // This is the number of UCX requests in flight.
     size_t awaited = 0;  // The current read still needs this many replies.
-    size_t owed = 0;     // This many replies are outstanding, including those of abandoned reads.
-    Nanos moved = 0;     // This is the time of the connection's last activity.
+    // This is the number of replies that the peer has yet to send, including replies to abandoned
+    // reads.
+    size_t owed = 0;
+    Nanos moved = 0;  // This is the time of the connection's last activity.
     // This is the sequence number of the latest read request. Replies with any other number are
     // dropped.
     uint32_t question = 0;
@@ -226,7 +229,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool stopping_ = false;
   // Peers may read these registered regions, stored as (address, bytes).
   std::multiset<std::pair<uint64_t, uint64_t>> lent_;
-  size_t answering_ = 0;  // This many replies to emulated reads are still being sent.
+  size_t answering_ = 0;  // This is the number of replies that are still being sent to peers.
   // Idle and shared connections are kept here, with the most recently used one last.
   std::deque<std::shared_ptr<UcxConnection>> connections_;
   std::vector<std::unique_ptr<StagingBuffer>> staging_buffers_;

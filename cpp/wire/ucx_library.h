@@ -114,8 +114,8 @@ struct UcxLibrary {
   // Loads UCX permanently, or returns null and sets `*error`. If the process has already loaded
   // UCX, that copy is used.
   //
-  // The path argument is normally a fallback for hosts without UCX. A copy bundled with NIXL takes
-  // priority over the system's UCX, so that the process does not end up loading both.
+  // The library at the given path is normally loaded only if the system has no UCX. The exception
+  // is NIXL's bundled UCX, which is preferred so that the process does not load two copies.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 

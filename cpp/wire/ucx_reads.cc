@@ -13,19 +13,20 @@
 namespace kvstore {
 namespace {
 
-constexpr size_t kInFlightMax = 256;  // One emulated read request names at most this many ranges.
+// When RDMA reads are emulated with messages, one request asks for at most this many byte ranges.
+constexpr size_t kInFlightMax = 256;
 // A connection has at most this many RDMA reads in flight. The 256-entry send queue must never fill
 // up, because UCX needs a free entry to cancel reads.
 constexpr size_t kPostedMax = 128;
-// Idle non-RDMA connections are closed when more than this many are open, because each one needs
-// its own UCX worker.
+// Each non-RDMA connection needs its own UCX worker, so idle connections are closed once there are
+// more workers than this.
 constexpr size_t kWorkersMax = 256;
 // A connection caches at most this many RDMA remote keys. Each memory region that the peer has
 // registered has its own key.
 constexpr size_t kKeysMax = 8192;
 // A read that has made no progress for this long is polled less often.
 constexpr Nanos kSilent = 5 * kMillisecond;
-// Read requests are dropped while more replies than this are waiting to be sent.
+// If more than this many replies are waiting to be sent, new read requests are dropped.
 constexpr size_t kAnswersMax = 65536;
 
 bool is_port_down(const std::string& nic) {  // `nic` has the form "mlx5_0:1".
@@ -116,7 +117,7 @@ void Fabric::give_connection(std::shared_ptr<UcxConnection> connection) {
   drain();
 }
 
-// Closes idle connections that are no longer needed. It first receives their outstanding replies,
+// Closes idle connections that are no longer needed. Outstanding replies are received first,
 // because a peer running UCX 1.13 crashes if it replies on a closed connection.
 bool Fabric::drain() {
   const Nanos now = monotonic_now();
@@ -356,8 +357,8 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    // `range` is the index of the requested byte range, or kInFlightMax if the request was outside
-    // registered memory.
+    // `range` says which of the requested byte ranges this reply carries. The value kInFlightMax
+    // signals an error: the peer asked for unregistered memory.
     uint32_t range;
   };
   Fabric& fabric;

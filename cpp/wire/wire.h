@@ -181,8 +181,8 @@ struct Hello {
   // so on). Its SHA-256 identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // `digest` is the namespace's id. A client sends it if the namespace has a secret salt, because
-  // the server then cannot compute the id itself. It needs version_min >= 2.
+  // `digest` is the namespace's id. The server normally computes it, but cannot if the namespace
+  // has a secret salt, so the client then sends it. The field requires version_min >= 2.
   std::string digest{};
   // `tenant` is the tenant whose token the client uses, if any. It needs version_min >= 2.
   std::string tenant{};

@@ -17,8 +17,8 @@ struct Chain {
   uint64_t after = 0;
   std::vector<BlockKey> keys{};
   std::vector<uint16_t> depths{};  // Each entry is the position of that key's block in its prompt.
-  // If true, these blocks are part of the client's current put. If false, they are only the prefix
-  // before it.
+  // If true, the client is storing these blocks now. If false, they only precede the stored blocks
+  // in the prompt.
   bool used = false;
   uint8_t replicas = 1;  // `replicas` and `hands_over` mean the same as in Reserve.
   bool hands_over = false;
@@ -28,8 +28,8 @@ struct Chain {
 };
 struct Chained {
   static constexpr Type kType = Type::kChained;
-  // If false, the prefix's registration is no longer valid, and the client must send its keys
-  // again.
+  // If false, the node no longer recognises the prefix id, so the client must send the prefix's
+  // keys again.
   bool known = false;
   std::vector<uint8_t> held{};  // Each entry is 1 if the node holds that key's block, or else 0.
   void fields(auto& c) { c(known).list(held, kBatchBlocksMax); }
@@ -46,8 +46,8 @@ inline constexpr uint32_t kGroupsMax = 1024, kSizesMax = 8;
 struct Group {
   BlockKey mask{};
   uint32_t step = 1;
-  // If `reach` is nonzero, this KV group's lookup covers only the last `reach` keys of the matched
-  // prefix. The first KV group determines that prefix.
+  // The first KV group determines the matched prefix. This group then looks up only the last
+  // `reach` keys of that prefix, or all of them if `reach` is zero.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};

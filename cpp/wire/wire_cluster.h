@@ -26,7 +26,7 @@ inline constexpr uint32_t kEvictionRecordsMax = 1 << 20;
 struct NodeCounts {
   uint64_t used_bytes = 0;
   uint64_t blocks = 0;
-  uint64_t requested = 0;  // This many blocks were looked up since the node started.
+  uint64_t requested = 0;  // `requested` is the number of blocks looked up since the node started.
   uint64_t hits = 0;
   uint64_t disk_bytes = 0;  // The blocks on the SSD tier total this many bytes.
   uint64_t disk_id = 0;  // The SSD tier's id survives restarts. Zero means that there is no tier.
@@ -71,22 +71,22 @@ struct Locate {
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
   // These fields are used only for the hit statistics. `block_tokens` is the number of tokens per
-  // block. `held_max` caps the number of hit blocks, so that blocks which another rank lacks are
-  // not counted.
+  // block. At most `held_max` blocks count as hits, because a block is useless if another rank
+  // lacks it.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // `head` holds the keys of the prompt's skipped prefix. The master does not look them up. They
-  // are sent only if the `counted` flag is set.
+  // `head` holds the prompt's leading keys, which the client does not need looked up. They let the
+  // eviction policy see the whole prompt, and are sent only if the `counted` flag is set.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   // The client asks for the complete list of the cluster's nodes, because it is about to remove or
   // overwrite blocks on all of them.
   bool wants_membership = false;
-  // `groups` lists the KV groups to match, as in a MatchGroups request. If it is not empty, the
-  // `run` and `counted` flags must be equal.
+  // `groups` lists the KV cache groups to match, as in a MatchGroups request. A request with groups
+  // must set both the `run` and `counted` flags, or neither.
   std::vector<Group> groups{};
   bool gaps = false;
-  // In a prefix match across KV groups, the reply locates only this rank's blocks of the first
-  // group.
+  // `rank` is the caller's tensor-parallel rank. If `groups` is set, the reply says where this
+  // rank's blocks of the first KV group are stored.
   uint16_t rank = 0;
   std::vector<uint32_t> without{};  // The match ignores these nodes, which the caller cannot reach.
   void fields4(auto& c) {
@@ -126,8 +126,8 @@ struct Located {
   // If true, some nodes are down but may return with their blocks. A client that removes blocks
   // must then also send a Defer request, so that those nodes remove them later.
   bool any_forgotten = false;
-  // If true, the master has loaded its node list from persistent storage, and all nodes speak wire
-  // version 4 or later.
+  // If true, clients can rely on the node list, because the master has loaded it from persistent
+  // storage. This also requires wire version 4 or later on all nodes.
   bool durable = false;
   // The next three fields are set only if the request had the wants_membership flag.
   //
@@ -137,8 +137,8 @@ struct Located {
   // This field lists the ids (epochs) of nodes that are down but may return with blocks of this
   // namespace.
   std::vector<uint64_t> forgotten{};
-  // If true, a miss proves that the block is not stored: every node's blocks are visible, and no
-  // block is being copied between nodes.
+  // If true, the client can trust a miss, because the master sees every node's blocks and no block
+  // is in transit between nodes.
   bool quiet = false;
   // The next two fields hold the result of a prefix match across KV groups. They are empty while
   // the master's index is incomplete.
@@ -174,8 +174,8 @@ struct NodesAre {
   // These nodes are restarting with their DRAM pool preserved, and the master still expects them
   // back.
   std::vector<uint32_t> restarting{};
-  // `map_version` is the version of the node list. A master that has just started sends an even
-  // number, to signal that the list may be incomplete.
+  // `map_version` is the version of the node list. An even number means that the list may be
+  // incomplete, as when the master has just started.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
@@ -214,8 +214,8 @@ struct Defer {
 struct Deferred {
   static constexpr Type kType = Type::kDeferred;
   std::string error;  // The error is empty if the master has persisted the deferred block removal.
-  // This is a hash of the cluster's current membership. If it changed while the client was removing
-  // blocks, the client retries, because it may have missed a node.
+  // This is a hash of the cluster's current node list. If the list changed during a block removal,
+  // the client may have missed a node, so it repeats the removal.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
@@ -247,8 +247,8 @@ struct Join {
   std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // `membership_id` identifies the persistent node list in which the masters last recorded this
-  // node.
+  // The masters keep a persistent list of the cluster's nodes. `membership_id` is the id of the
+  // list that this node last belonged to.
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -293,8 +293,8 @@ struct Restart {
   // In its last report before a warm restart, a node asks the master to wait this many nanoseconds
   // for the new process to join.
   int64_t away_for = 0;
-  // After a warm restart, this flag is set until the node has reported all the blocks that it took
-  // over.
+  // If true, the node has had a warm restart, and is still reporting the blocks that it inherited
+  // from its previous process.
   bool restoring = false;
   bool has_kept = false;  // If true, the node has taken over blocks from its previous process.
   void fields(auto& c) { c(away_for)(restoring)(has_kept); }
@@ -307,8 +307,8 @@ struct Report {
   std::vector<StripeReport> stripes;
   // `namespaces` lists the namespaces that are new or have a new version.
   std::vector<NamespaceVersion> namespaces;
-  // The node echoes this counter from the master's last reply, so that the master sends only newer
-  // namespace updates.
+  // The node sends back the counter from the master's last reply, so that the master can skip the
+  // namespace updates that the node already has.
   uint64_t updates_seen = 0;
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
@@ -352,14 +352,15 @@ struct Report {
     copies.fields4(c);
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
-  // `disks` has a DiskHistory for each disk, shortened to its latest entry.
+  // `disks` holds the latest journal position of each of the node's disks.
   std::vector<DiskHistory> disks{};
   bool stops = false;  // If true, the node has stopped serving, and this is its last report.
-  // A nonzero value asks the master to mark this node's disks as stale, because the SSD journal is
-  // missing some block deletions. If the node restarts while marked, it empties its disks
-  // (node/stale_mark.h).
+  // A nonzero value means that some block deletions are not in the SSD journal yet. If the node
+  // restarts in this state, the master makes it empty its disks, so that deleted blocks cannot
+  // reappear (node/stale_mark.h).
   uint64_t stale_mark = 0;
-  uint32_t disks_full = 0;  // This many SSD folders are on a full file system.
+  // This is the number of SSD cache directories whose file system is full.
+  uint32_t disks_full = 0;
   void fields5(auto& c) {
     c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark)(disks_full);
     for (MasterMatches& of_master : matches) of_master.fields5(c);
@@ -414,7 +415,7 @@ struct Reported {
   // `membership_id` identifies the masters' persistent node list. It is zero until this node has
   // been added to the list.
   uint64_t membership_id = 0;
-  // The master echoes Report::stale_mark to confirm that the value has been persisted.
+  // The master sends back Report::stale_mark once it has durably marked the node's disks as stale.
   uint64_t stale_mark = 0;
   void fields5(auto& c) {
     c(membership_id)(stale_mark);

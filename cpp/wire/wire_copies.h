@@ -45,7 +45,8 @@ struct NodeState {
   // These counters give the bytes copied to this node from other nodes since it started, one per
   // CopyReason.
   std::array<uint64_t, kCopyReasons> copied_bytes{};
-  uint64_t under_replicated_blocks = 0;  // Only the master sets this count.
+  // The master fills in this count, because a node does not know how many replicas its blocks have.
+  uint64_t under_replicated_blocks = 0;
   uint64_t disk_capacity_bytes = 0;
   uint32_t disks_off = 0;
   void fields(auto& c) {
@@ -77,7 +78,9 @@ struct UsedBlock {
 struct HotBlock {
   BlockKey key;
   uint64_t bytes = 0;
-  uint64_t reader = 0;  // This is the reading host's host_id(), or zero for all hosts combined.
+  // `reader` identifies the host that reads the block often. Zero stands for the combined reads of
+  // all hosts.
+  uint64_t reader = 0;
   void fields(auto& c) { c(key)(bytes)(reader); }
 };
 struct OrderDone {
@@ -150,10 +153,10 @@ struct DryRun {
   uint32_t number = 0;
   uint64_t blocks = 0;  // The node holds this many blocks.
   uint64_t only_here = 0, only_here_bytes = 0;
-  // `young` is the number of blocks that are worth moving: they have no other replica, and were
-  // used too recently for another node to evict them at once.
+  // `young` is the number of blocks worth moving to another node. Such a block has no other
+  // replica, and is recent enough that the other node would keep it.
   uint64_t young = 0;
-  // This many blocks have replicas on other nodes, but too few.
+  // This is the number of blocks that have some replicas on other nodes, but not enough.
   uint64_t under_replicated_blocks = 0;
   void fields(auto& c) {
     c(number)(blocks)(only_here)(only_here_bytes)(young)(under_replicated_blocks);
@@ -162,12 +165,12 @@ struct DryRun {
 struct CopyInstructions {
   // A new nonzero number tells the node to start scanning for blocks that may need another replica.
   uint64_t scan = 0;
-  // If true, this replica scan only counts blocks. Nothing will be copied, so the node may list
-  // blocks without the usual byte limit.
+  // If true, the master only wants to count the node's blocks. Nothing will be copied, so the usual
+  // limit on the total size of the listed blocks does not apply.
   bool counts = false;
   bool wants_offers = false;
-  // If true, blocks are being copied somewhere in the cluster. Even an idle node then reports
-  // often, because copy orders arrive only in the replies to its reports.
+  // If true, blocks are being copied somewhere in the cluster, so even an idle node should report
+  // often. A node receives its copy orders only in the replies to its reports.
   bool busy = false;
   std::vector<Order> orders;
   // If the node is being drained, this field reports the progress.
@@ -176,12 +179,12 @@ struct CopyInstructions {
   // If true, the node must list all its blocks, so that the master can count how many would be lost
   // without the node.
   bool scans_all = false;
-  // Each entry is 1 if other nodes now hold that block. The entries follow the order of the blocks
-  // in the draining node's report.
+  // There is one entry for each block that the draining node has just reported. It is 1 if other
+  // nodes now hold that block.
   std::vector<uint8_t> elsewhere{};
   std::vector<UsedBlock> used{};  // Replicas of these blocks were accessed on other nodes.
-  // This is the lowest eviction age among the nodes that are full. A node's eviction age is how
-  // long its next eviction victim has been idle.
+  // A full node evicts blocks once they have been idle for some time, its eviction age. This is the
+  // shortest eviction age in the cluster.
   Nanos eviction_age_min = kNever;
   DryRun dry_run{};
   void fields4(auto& c) {
@@ -217,8 +220,8 @@ struct CopiedBlock {
   uint16_t depth = 0;  // This is the block's position in the prompt that last accessed it.
   uint8_t replicas = 1;
   bool kept = false;
-  // If the block was stored again after being removed, `put_again` is the time since that put.
-  // Otherwise it is zero.
+  // For a block that was removed and later stored again, this is the time since it was stored
+  // again. For other blocks it is zero.
   Nanos put_again = 0;
   Label label{};
   void fields(auto& c) {
@@ -229,7 +232,8 @@ struct CopiedBlock {
 // `Pulled` is the reply to a `Pull` request. Its payload is the concatenated bytes of the blocks.
 struct Pulled {
   static constexpr Type kType = Type::kPulled;
-  uint32_t keys = 0;  // The reply covers this many leading keys of the request.
+  // `keys` is the number of requested keys that this reply answers, counted from the first.
+  uint32_t keys = 0;
   std::vector<CopiedBlock> blocks;
   // The destination waits this long before its next pull, to respect the source's rate limit.
   Nanos pause = 0;

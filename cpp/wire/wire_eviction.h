@@ -23,8 +23,8 @@ struct Prompt {
   bool whole = false;
   void fields(auto& c) { c.list(keys)(whole); }
   uint32_t skip = 0;  // `skip` is the number of leading blocks that the client already has.
-  // If true, these blocks continue a prompt that was reported earlier. keys[0] is then the parent
-  // of the first new block.
+  // If true, these blocks extend a prompt that was reported earlier, and keys[0] is the block just
+  // before the new ones.
   bool extends = false;
   // If true, a cache hit needs the prompt's last blocks, as with sliding-window attention or Mamba.
   bool needs_tail = false;
@@ -47,7 +47,9 @@ struct EvictionPlan {
   Nanos horizon = 0;  // Plain LRU would evict a block after it has been idle for this long.
   Nanos oldest = 0;   // This is the age of the oldest block that the master knows.
   void fields(auto& c) { c.list(hints, kHintsMax, 33)(is_active)(horizon)(oldest); }
-  int64_t gain_ppm = 0;  // The gain is the plan's hit ratio minus LRU's (since wire version 4).
+  // `gain_ppm` is how much the adaptive eviction policy improves the hit ratio over LRU, in parts
+  // per million (since wire version 4).
+  int64_t gain_ppm = 0;
 };
 
 }  // namespace kvstore::wire

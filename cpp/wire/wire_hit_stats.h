@@ -13,7 +13,8 @@ namespace kvstore::wire {
 inline constexpr uint32_t kHitStatsSpacesMax = 1 << 16;
 // The hit statistics of all namespaces that no longer exist are summed under this placeholder id.
 inline constexpr const char* kEndedSpaces = "ended";
-// A master buffers at most this many sampled keys or matches.
+// A master samples lookups to estimate the hit ratio at other capacities. It buffers at most this
+// many sampled keys or lookups.
 inline constexpr uint32_t kSamplesMax = 1 << 17;
 // When recording a trace of lookups, the server buffers at most this many block ids.
 inline constexpr uint32_t kRecordedNamesMax = 1 << 20;
@@ -37,13 +38,14 @@ struct Explained {
   // The cached prefix has `blocks` blocks, of which `on_disk` are on the SSD tier.
   uint32_t blocks = 0, on_disk = 0;
   Cause cause = Cause::kNotStored;  // The cause explains the first missing block.
-  // This field estimates how many of the missing blocks the store has seen before, such as blocks
-  // that it evicted.
+  // `departed` estimates how many of the missing blocks are not new to the store, for example
+  // because it has evicted them.
   uint32_t departed = 0;
   // The event that caused the miss, such as an eviction, happened this many nanoseconds ago. The
   // value is -1 if the time is unknown.
   int64_t ago = -1;
-  int64_t remembers = 0;  // The store's eviction records reach back this many nanoseconds.
+  // The store can explain misses caused by evictions up to this many nanoseconds ago.
+  int64_t remembers = 0;
   // If true, some node is down or was lost recently, which may explain the miss. Tenants are not
   // told whether that node held the block.
   bool node_away = false;
@@ -189,7 +191,8 @@ struct LiveCurve {
   std::string active_policy{};
   int64_t gain_ppm = 0;  // The gain is the adaptive policy's hit ratio minus LRU's.
   void fields4(auto& c) { c(active_policy, 64)(gain_ppm); }
-  int64_t idle = 0;  // There was no traffic for this many nanoseconds of `window`.
+  // `idle` is the time without any traffic during the measurement window, in nanoseconds.
+  int64_t idle = 0;
 };
 using AskHitStats = Bare<Type::kHitStats>;
 struct HitStatsReply {
@@ -215,12 +218,15 @@ struct SampledMatch {
   // `time` is when the lookup happened, as a negative offset from the time of sending.
   int64_t time = 0;
   uint64_t seed = 0;
-  uint64_t blocks = 0, missed = 0;  // These counts cover all matches since the previous sample.
+  // These block counts include every lookup since the previous sample, even the lookups that were
+  // not sampled.
+  uint64_t blocks = 0, missed = 0;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(time)(seed)(blocks)(missed).list(keys); }
 };
 struct Samples {
-  uint8_t shift = 0;  // The sending master proposes a sampling rate of one in 2^shift keys.
+  // The sender proposes that the masters sample one in 2^shift keys to estimate hit ratios.
+  uint8_t shift = 0;
   std::vector<SampledMatch> matches;
   void fields(auto& c) { c(shift).list(matches, kSamplesMax, 36); }
 };

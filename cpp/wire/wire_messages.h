@@ -58,14 +58,15 @@ struct Match {
   uint32_t skip = 0;
   uint16_t ranks = 1;
   void fields(auto& c) { c.list(keys)(skip)(ranks); }
-  uint32_t block_tokens = 0;  // The hit statistics count this many tokens per key.
+  // `block_tokens` is the number of tokens per block, for the hit statistics.
+  uint32_t block_tokens = 0;
   void fields3(auto& c) { c(block_tokens); }
 };
 struct Matched {
   static constexpr Type kType = Type::kMatched;
   uint32_t blocks = 0;
   uint32_t namespace_version = 0;
-  uint32_t on_disk = 0;  // This many of the matched blocks are on the SSD tier.
+  uint32_t on_disk = 0;  // `on_disk` is the number of matched blocks that are on SSD.
   void fields(auto& c) { c(blocks)(namespace_version)(on_disk); }
 };
 
@@ -124,12 +125,12 @@ struct Reserve {
   // If true, the client is a prefill engine, and its blocks should be kept until a decode engine
   // reads them.
   bool hands_over = false;
-  // If true, this session's blocks are evicted by plain LRU. This suits models with several KV
-  // groups, where the adaptive policy could evict one group's blocks and leave the rest useless.
+  // If true, this session's blocks are evicted by plain LRU. A model with several KV groups needs
+  // all of them for a hit, and the adaptive policy might evict just one group.
   bool by_lru = false;
   void fields3(auto& c) { c(hands_over)(by_lru); }
-  // A put may omit the keys of a prefix that the client has registered with the node. This field is
-  // the number of omitted keys, and the next field is the prefix's id.
+  // To keep the message small, a put may refer to a previously sent prefix by id. This field is the
+  // number of keys in that prefix that are left out, and the next field is the id.
   uint32_t omitted = 0;
   uint64_t after = 0;
   void fields4(auto& c) { c(omitted)(after); }
@@ -142,7 +143,8 @@ struct ReserveMore {
   Id attempt;
   bool chain = true;
   int64_t wait_ns = 0;
-  // If true, the node may evict blocks without writing them to the SSD when the SSD is too slow.
+  // If true, and the SSD cannot keep up, the node may discard evicted blocks instead of writing
+  // them to the SSD.
   bool unwritten = false;
   void fields(auto& c) { c(attempt)(chain)(wait_ns)(unwritten); }
 };
@@ -150,7 +152,8 @@ struct ReserveMore {
 struct Slot {
   uint32_t slot = 0;
   uint64_t generation = 0;
-  // The slot's byte ranges in the pool are sent only to clients that use shared memory or UCX.
+  // `extents` says where the reserved space lies in the node's memory pool. It is sent only to
+  // clients that use shared memory or UCX.
   Extents extents;
   void fields(auto& c) { c(slot)(generation).list(extents, kExtentsMax); }
 };
@@ -228,8 +231,8 @@ struct Reached {
   // Since wire version 4, the pool is registered for RDMA as several memory regions of
   // `piece_bytes` each.
   uint64_t piece_bytes = 0;
-  // `pieces` holds each NIC's remote keys, one per memory region, and overrides the `key` fields.
-  // It is empty while the node is still registering memory, and the client then retries.
+  // `pieces` holds one RDMA remote key per NIC and memory region, and replaces the `key` fields. An
+  // empty list means that the node is still registering its memory, so the client must retry.
   std::vector<PieceKeys> pieces{};
   void fields4(auto& c) { c(piece_bytes).list(pieces, kNicsMax, 4); }
 };
@@ -293,8 +296,8 @@ struct Lookup {
   std::vector<BlockKey> keys;
   uint32_t skip = 0;
   bool run = true;
-  // If true, the client wants leases that allow zero-copy views, which saves a later MakeView
-  // request. The node may decline.
+  // If true, the client plans to use zero-copy views of these blocks. Asking now saves a separate
+  // MakeView request, but the node may decline.
   bool view = false;
   Nanos wait_ns = 0;  // The node may wait this long to promote blocks from the SSD.
   void fields(auto& c) { c.list(keys)(skip)(run)(view)(wait_ns); }
@@ -302,9 +305,8 @@ struct Lookup {
   void fields2(auto& c) { c(reader); }
   bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // This field limits how many bytes the node loads from SSD for this request. If the limit is
-  // exceeded, the client must retry in smaller batches. There is no limit for prefix lookups, or if
-  // the value is zero.
+  // This field limits the bytes that one request loads from SSD, so the client must split a larger
+  // request into batches. Zero means no limit. Prefix lookups ignore this field.
   uint64_t ssd_bytes_max = 0;
   void fields5(auto& c) { c(ssd_bytes_max); }
 };
@@ -445,13 +447,14 @@ struct Apply {
   uint8_t operation = 0;  // The value is a KeyOperation.
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(operation).list(keys); }
-  // A touch operation raises the blocks' replication factor to at least this value.
+  // For a touch operation, this is the minimum number of replicas that each block should have from
+  // now on.
   uint8_t replicas = 1;
   void fields2(auto& c) { c(replicas); }
   bool hands_over = false;  // If true, the client is a prefill engine (see Reserve).
   void fields3(auto& c) { c(hands_over); }
-  // `wait_ns` is how long a pin or prefetch may wait for blocks to load from SSD. The node always
-  // allows at least timing.server.ssd_promote.
+  // `wait_ns` is how long a pin or prefetch may wait for blocks to load from SSD. A value below
+  // timing.server.ssd_promote is raised to that minimum.
   Nanos wait_ns = 0;
   void fields4(auto& c) { c(wait_ns); }
   Nanos ttl_ns = 0;  // `ttl_ns` and `soft` describe a pin with a time limit (node/timed_pins.h).
@@ -471,8 +474,8 @@ struct Applied {
   // These are the bit flags in `results`. kDone means that the operation took effect, and kWasKept
   // means that the block had a persistent pin.
   static constexpr uint8_t kDone = 1, kWasKept = 2;
-  // `results` has one entry per key for remove and unpin operations. Since wire version 5, it is
-  // also filled for non-persistent pins.
+  // `results` has one entry per key for a remove or an unpin. Since wire version 5, the same holds
+  // for a pin, unless the pin is persistent.
   std::vector<uint8_t> results{};
   // This is the latest hash of the cluster's membership that the node has received from its master.
   uint64_t member_records = 0;
@@ -485,8 +488,8 @@ struct Clear {
   // version plus one.
   uint32_t to = 0;
   void fields(auto& c) { c(to); }
-  // If true, the request only raises the namespace's upsert counter. Nodes use that counter to
-  // detect overwrites that they have missed (values/upsert_counter.h).
+  // If true, nothing is cleared. The request only raises the namespace's overwrite counter, by
+  // which a node detects that it has missed an overwrite (values/upsert_counter.h).
   bool of_counter = false;
   void fields3(auto& c) { c(of_counter); }
 };

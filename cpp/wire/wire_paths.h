@@ -7,8 +7,7 @@
 namespace kvstore::wire {
 
 inline constexpr uint8_t kNoPath = UINT8_MAX;
-// The network path through a node's RDMA NIC i has the number kFirstNic + i. Lower numbers are TCP
-// paths.
+// Network paths are numbered: TCP paths are below kFirstNic, and RDMA NIC i is kFirstNic + i.
 inline constexpr uint8_t kFirstNic = 128;
 inline constexpr uint32_t kKeptReplyBytesMax = 256 << 10;
 
@@ -18,8 +17,8 @@ inline std::string nic_path(const std::string& nic) { return nic.empty() ? "ucx"
 // path works.
 struct Ping {
   static constexpr Type kType = Type::kPing;
-  // `path` is an index into Welcome::paths. It names this connection's path, or a broken path if
-  // the `failed` flag is set.
+  // `path` is the network path that this connection uses, as an index into Welcome::paths. If the
+  // `failed` flag is set, it is instead the path that has failed.
   uint8_t path = kNoPath;
   bool failed = false;
   // The client acknowledges all replies on this connection up to this request number.
@@ -62,8 +61,8 @@ struct Severed {
   // On the closed connection, the node received all requests up to this number. UINT64_MAX means
   // unknown.
   uint64_t served = UINT64_MAX;
-  // These fields repeat the last reply sent on the closed connection, in case it was lost. Only
-  // replies to non-idempotent requests are repeated; otherwise reply_type is zero.
+  // If the closed connection's last request is unsafe to retry, these fields carry its reply, which
+  // the client may not have received. Otherwise reply_type is zero.
   uint16_t reply_type = 0;
   std::string reply;
   void fields(auto& c) { c(served)(reply_type)(reply, kKeptReplyBytesMax); }

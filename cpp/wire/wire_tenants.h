@@ -28,12 +28,13 @@ struct Label {
   void fields(auto& c) { c(tenant)(model); }
 };
 Label label_in(std::string_view record);
-// If `record` describes an engine's settings, returns the id of that engine's namespace. Otherwise
-// returns "". Such records come from facts_spec() in kvstore/demand.py.
+// An engine publishes its settings as a special namespace record (facts_spec() in
+// kvstore/demand.py). Given such a record, this function returns the id of the engine's real
+// namespace. For other records it returns "".
 std::string described_in(std::string_view record);
 
-// Returns the id of the namespace that a client opens. An id supplied by a tenant is hashed with
-// the tenant's name, so that it cannot refer to another tenant's namespace.
+// Returns the id of the namespace that a client opens. If a tenant supplies the id, it is hashed
+// with the tenant's name, so that no tenant can open another tenant's namespace.
 std::string digest_of(const Hello& hello);
 
 // This struct counts payload bytes, summed over all replicas.

@@ -31,7 +31,7 @@ class Node:
     reported_s: float  # `reported_s` is the monotonic time of the node's last report.
     suspect: bool
     slow: bool  # A node is marked slow if clients have recently avoided it.
-    # This counts the token revocation updates that the node confirmed (None if unsupported).
+    # This is the node's version of the revoked-token list, or None if the node is too old.
     revocations_seen: int | None
     state: dict[str, Any]  # This dict has the fields above, plus those of `Server.pool_state`.
 

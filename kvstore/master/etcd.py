@@ -56,18 +56,18 @@ class EtcdState:
         self._prefix, self._name = prefix.rstrip("/") + "/", name
         self._lease = ""
         self._revision = 0
-        # `_writes` is the last seen (create_revision, version) of etcd's write counter key.
+        # Remember etcd's write counter as (create_revision, version), to detect data loss.
         self._writes = (0, 0)
         self._restores = 0
         self._membership: dict[str, bytes] = {}
-        # This is a lower bound on the number of membership writes that etcd has applied.
+        # etcd has applied at least this many membership writes, so a lower count means data loss.
         self._membership_writes = 0
         # These flags make the next sync report that etcd has lost data.
         self._rewound = self._older = False
         self._refusal = ""  # If etcd is full and rejects a write, `_refusal` has the error.
         # This is the (etcd lease, node count) pair that this master last wrote to etcd.
         self._published = ("", 0)
-        # `_level_ns` is when this master last saw at least as many nodes as every other master.
+        # `_level_ns` is the last time at which no other master reached more nodes than this one.
         self._level_ns = time.monotonic_ns()
         self._address, self._strike_off_s = "", 0.0
         # This is the record that this master last wrote to its about/ADDRESS key in etcd.
@@ -120,7 +120,7 @@ class EtcdState:
         if not writes:
             with self._unless_full():
                 self._post("kv/txn", {"success": [self._count_write()]})
-        # Ignore the other masters' node counts while etcd is full, as they cannot be updated.
+        # A full etcd rejects updates, so ignore the other masters' node counts as stale.
         if self._refusal or all(int(_value_in(kv)) <= nodes for kv in masters):
             self._level_ns = began
         behind = began - self._level_ns > int(_core.timing_s("etcd_behind") * 1e9)
@@ -269,7 +269,7 @@ class EtcdState:
 
     def _raise(self, name: str, number: int) -> None:
         line = {"key": self._key(name), "value": _encoded(f"{number:010}")}
-        # Write unless the stored value is higher. A "less than" test would fail for a new key.
+        # etcd's comparisons fail on a missing key, so test "is higher" and write if that fails.
         higher = {**line, "target": "VALUE", "result": "GREATER"}
         writes = [{"request_put": line}, self._count_write()]
         self._post("kv/txn", {"compare": [higher], "failure": writes})

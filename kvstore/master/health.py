@@ -23,7 +23,7 @@ from kvstore.master.leadership import Leadership
 
 # Health checks report a lost node for this long after its membership has expired.
 LOST_S: Final = 3600.0
-# This factor shortens the node expiry timeout, to allow for timing differences between masters.
+# Masters' timers differ slightly, so a node counts as timed out at this fraction of the timeout.
 _NEARLY: Final = 0.9
 
 

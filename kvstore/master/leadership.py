@@ -102,7 +102,7 @@ class Leadership:
                 raise InvalidArgument("the namespace has no versions left")
             if state is not None:
                 await self._wait_for(state.put_version, namespace, version)
-                # Sync again, to find any node that rejoined meanwhile and missed the clear.
+                # Sync again, because a node may have rejoined without learning of the clear.
                 await self._sync(state)
             self._master.raise_version(namespace, version)
         return version

@@ -16,7 +16,7 @@ class RisingCounters:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # `_last` maps each series to its raw value and its exported value at the last scrape.
+        # Keep each series' previous (raw, exported) values, so that a decrease can be detected.
         self._last: dict[tuple[str, ...], tuple[float, float]] = {}
 
     def adjust(self, families: Iterable[Any]) -> list[Any]:
