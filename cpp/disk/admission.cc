@@ -9,11 +9,11 @@ namespace {
 // The table that remembers which blocks were denied admission has one entry per 64 KiB of SSD.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-// The SSD write budget is a token bucket that allows bursts of ten minutes' worth of writes. One
-// burst plus a day of refills adds up to the daily write limit.
+// The SSD write budget is a token bucket. It holds ten minutes' worth of writes, which limits the
+// size of a burst. The daily write limit includes one such burst.
 constexpr double kBurst = 600e9;
-// Part of the SSD write budget is reserved for blocks that have been used more than once. That
-// reserve is at most this fraction of the SSD's capacity.
+// The write budget has a reserve that only reused blocks may spend. The reserve is at most 1/16 of
+// the SSD's capacity.
 constexpr double kReusedShare = 1.0 / 16;
 
 }  // namespace

@@ -21,8 +21,8 @@ class Admission {
   Admission(const Options& options, uint64_t capacity_bytes, Nanos now);
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
-  // Returns whether a block may be written to the SSD. `name` is a hash of its key. If a refused
-  // block is offered again, it is treated as if `reused` were true.
+  // Returns whether a block may be written to the SSD. `name` is a hash of its key. A block that
+  // comes back after being refused is evidently in demand, so it counts as reused.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Charges a write to the budget, or returns false if too little budget is left. Every write of
   // blocks must be charged here.
@@ -34,7 +34,7 @@ class Admission {
 
   const bool only_reused_;
   const double bytes_per_ns_, balance_max_;
-  // This many bytes of the write budget are reserved for blocks that have been used more than once.
+  // Only blocks that were used more than once may spend this part of the write budget (in bytes).
   const double for_reused_;
   std::mutex mutex_;  // The mutex guards the members below.
   // This table remembers refused blocks by a 16-bit hash. A collision overwrites the older entry.

@@ -58,12 +58,12 @@ class DiskFile {
   static uint64_t spare_page();
   void unlock() const;
   // The next four methods return 0 on success, or an errno value.
-  int reinitialize();  // Gives the file a new id, so that no existing journal matches it.
+  int reinitialize();  // Gives the file a new id, which invalidates its old journal.
   // Makes the next startup discard all blocks, by writing a random id to the file header so that
   // the journal no longer matches it. The result of id() does not change.
   int void_header();
-  // Updates the file header with a journal transaction number and the current region layout. Does
-  // nothing unless `number` is higher than the one in the header.
+  // Saves the latest journal transaction number and the region layout in the file header. If the
+  // header already has this number or a higher one, nothing is written.
   int write_number(uint64_t number);
   int sync() const;
 

@@ -11,9 +11,8 @@ namespace kvstore {
 // Returns all whole pages in this range to the OS. Those pages read as zeros afterwards.
 void return_pages(void* memory, size_t bytes);
 
-// Frees a vector or string, and returns its pages to the OS. With a plain free(), metadata loaded
-// at startup would stay in the malloc arenas of the startup threads. Nothing reuses that memory, so
-// the heap would double over time.
+// Frees a vector or string, and returns its pages to the OS. A plain free() would leave the memory
+// in the malloc arena of a startup thread, where nothing reuses it.
 template <class List>
 void free_with_pages(List* list) {
   static_assert(std::is_trivially_destructible_v<typename List::value_type>);

@@ -64,8 +64,8 @@ class UringQueue final : public DiskQueue {
     }
     io_uring ring{};
     bool open = false;
-    // This counter acts as a memory barrier between the submitting threads and the completion
-    // thread. It is incremented before each submission, and read before a completion is handled.
+    // This counter is only a memory barrier. It ensures that the completion thread sees everything
+    // that was written to a request before its submission.
     std::atomic<uint64_t> handed_over{0};
     // The mutex serializes submissions. Completions need no lock, as only one thread reads them.
     std::mutex mutex;

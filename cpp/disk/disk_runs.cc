@@ -17,8 +17,8 @@ DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    // Record right away that the disk was emptied. The node is still waiting for a master, and may
-    // exit before it gets another chance to write this.
+    // Record that the disk was emptied now rather than later, because the node may exit while it is
+    // still waiting for a master.
     if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {

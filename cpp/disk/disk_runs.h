@@ -39,7 +39,7 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  // This is the number of the journal transaction that adds the current process to the history.
+  // The disk's history includes this process once this journal transaction is durable.
   uint64_t durable_at_ = 0;
 };
 

@@ -8,8 +8,8 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-// A shutdown saves DRAM blocks to the SSD, but cannot fill it completely. About this many regions
-// per disk stay empty or partly filled.
+// When a shutdown saves DRAM blocks to the SSD, it must allow for about this many unfilled regions
+// per disk.
 constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
@@ -76,8 +76,8 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // Each write stream keeps one region open, so a small disk with few regions supports fewer
-  // streams.
+  // A small disk keeps fewer tenants apart, because each separate write stream needs an open
+  // region.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =

@@ -34,8 +34,8 @@ struct DiskOptions {
   // call Regions::journaled() afterwards.
   bool journal = false;
   Admission::Options admission{};
-  // `batch` is the current value of the node's logical clock (BatchClock). If it is nonzero,
-  // last-access times are journaled, so that the LRU order survives a restart.
+  // `batch` is the node's logical time (BatchClock), which is needed to save the LRU order across
+  // restarts. If it is 0, the order is not saved.
   uint64_t batch = 0;
 };
 
@@ -86,8 +86,8 @@ class Disks {
   void read(std::span<const DiskFound> wanted, const TierReader& reader);
 
   // ---- the journals (disks_journal.cc)
-  // Records a namespace's version in every disk's journal. A restart then drops the blocks of older
-  // versions, which a client has deleted by clearing the namespace.
+  // Records a namespace's version in every disk's journal, so that a restart does not restore
+  // blocks from before the namespace was cleared.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
   // Waits until all block deletions so far are journaled, so that a restart cannot undo them.
@@ -109,9 +109,10 @@ class Disks {
     // `step` is the number of consecutive regions to pass to each Regions::restore() call.
     uint64_t step = 0;
   };
-  // Decides at startup which disks keep their blocks. heads[i] is the disk-wide metadata from disk
-  // i's journal; without it, the disk stays offline. Call Regions::restore() and
-  // Regions::end_restore() next.
+  // Decides at startup which disks keep their blocks. heads[i] is the metadata from disk i's
+  // journal. A disk without a journal stays offline.
+  //
+  // Call Regions::restore() and Regions::end_restore() next.
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
   // Returns, for each disk index, the history of node processes that have used the disk. Disks

@@ -17,8 +17,8 @@ constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancell
 // request of up to this size.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
-// A read uses a bounce buffer if its destination is split into pieces that average less than this
-// size. One read plus a copy is cheaper than many small reads.
+// If a read's destination is split into ranges that average less than this size, the read uses a
+// bounce buffer. One read plus a copy is cheaper than many small reads.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
 // Reads are submitted as soon as they add up to this many bytes. The disk can then work while
 // memory for the next blocks is allocated, which may be slow.
@@ -202,8 +202,8 @@ class DiskRead {
     return {chunk->bytes};
   }
 
-  // Extends this read to cover further requested blocks that are adjacent on disk. It checks both
-  // directions, because a prompt's blocks are written to the SSD last block first.
+  // Extends this read to cover other requested blocks that are adjacent on disk. It also looks
+  // backwards, because a prompt's blocks are written in reverse order.
   void join_neighbours(ReadChunk* chunk) {
     const DiskRef first = wanted_[chunk->first].ref;
     for (; next_ < wanted_.size(); chunk->end = next_) {

@@ -31,7 +31,7 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  // `generation` is the region's generation number at the time the block was added.
+  // `generation` identifies which filling of the region added this block.
   uint64_t generation = 0;
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
@@ -87,8 +87,8 @@ struct DiskRegion {
   RegionTable table(bool with_parts) const;  // Lists the blocks that a restart should restore.
 
   State state = State::kReady;
-  uint64_t generation = 0;  // The region gets a new generation each time it starts filling.
-  // `written_generation` is the region's latest generation whose blocks have reached the disk.
+  uint64_t generation = 0;  // `generation` increases each time the region is reused for new blocks.
+  // The region's blocks up to this generation number have reached the disk.
   uint64_t written_generation = 0;
   uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
@@ -96,13 +96,14 @@ struct DiskRegion {
   // allocation is much faster than one per block, for which malloc would grow the heap in 4 KiB
   // steps.
   std::string tails;
-  // Eviction avoids this region until the counter DisksCommon::last_generation reaches this value.
+  // The region is protected from eviction for a short time, which ends when
+  // DisksCommon::last_generation reaches this value.
   uint64_t protected_until = 0;
   // This flag is set if a block's last-access time, replica count or pin has changed since the
   // region was last journaled.
   bool uses_changed = false;
-  // `has_spared` is true if an access has cancelled an eviction that the journal already records.
-  // The block must then be added back to the journal.
+  // `has_spared` is true if a block was accessed just before its eviction, and therefore stays. The
+  // journal has already dropped the block, so it must be recorded again.
   bool has_spared = false;
 
   // `forgotten_by` is the journal transaction that records this region's evictions. This field and

@@ -19,8 +19,8 @@ constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
 // Background eviction prepares at most this many regions for future writes.
 constexpr size_t kRegionsAheadMax = 8;
-// When a block does not fit into a region, the region stays open for smaller blocks if at least
-// 1/16 of it is still usable.
+// A region that is too full for a large block stays open for smaller ones, as long as 1/16 of its
+// space is usable.
 constexpr uint64_t kSetAsideShare = 16;
 
 }  // namespace
@@ -380,7 +380,7 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // Only record the hint. Calling retain() here would cancel the block's pending eviction.
+    // Store the eviction hint directly, because retain() would also cancel a pending eviction.
     regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);

@@ -13,8 +13,8 @@
 // is readable, from the write buffer or the disk, until erase().
 //
 // Block metadata is saved in a key-value journal (kvstore/journal.py), so that blocks survive a
-// restart. Deletions wait for the journal write. Additions wait only if they need an eviction
-// first.
+// restart. A deletion waits for the journal write, so that a crash cannot undo it. Adding a block
+// does not wait, unless another block must be evicted first.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -85,9 +85,9 @@ struct DiskUsage {
   uint64_t admitted_bytes = 0;  // The counters from here to `errors` are totals since startup.
   uint64_t written_bytes = 0;
   uint64_t read_bytes = 0;
-  // This many blocks were evicted from DRAM without being written, because the disks were busy.
+  // `passed_over` counts the evicted DRAM blocks that were dropped because the disks were busy.
   uint64_t passed_over = 0;
-  // This many blocks were rejected by the admission policy, or were larger than a region.
+  // `refused` counts the blocks that the admission policy rejected, or that were too large.
   uint64_t refused = 0;
   uint64_t errors = 0;
   uint64_t open_s = 0;  // The tier has been open for this many seconds.
@@ -153,8 +153,8 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Takes a disk that has no journal offline for good. `keep_lock` keeps the file locked, so that
-  // void_blocks() can still write to it.
+  // Takes the disk offline permanently, because it has no journal. Pass `keep_lock` if
+  // void_blocks() may still need to write to the file.
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
@@ -348,14 +348,15 @@ class Regions {
   // had no room for a large block, but stays open for smaller blocks.
   static constexpr uint32_t kSetAside = kStreamsMax;
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  // Only this write stream may add blocks to the region filling_[kSetAside].
+  // A region that stays open for small blocks still belongs to one write stream. This is that
+  // stream's number.
   uint32_t set_aside_by_ = 0;
   // This array holds the smallest block size seen while filling the current region (index 0) and
   // the previous one (index 1).
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
   // If nonzero, a block of this size is waiting for eviction to open a large enough gap.
   uint64_t waiting_bytes_ = 0;
-  // The first reserve() call sets this flag. Until then, no block is evicted.
+  // This flag is set when the first new block arrives. Eviction does not start before then.
   bool is_in_use_ = false;
   // `is_packing_` is true while a region is being compacted. Only one is compacted at a time,
   // because each needs a buffer.
@@ -367,8 +368,7 @@ class Regions {
   // This is the number of the last transaction that was handed to the journal.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // `going_` is the number of the journal transaction that holds, or will hold, the latest block
-  // deletion.
+  // All block deletions so far are durable once this journal transaction completes.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;

@@ -5,8 +5,8 @@
 //   2. The remaining blocks are read back to back into a buffer, which serves reads meanwhile.
 //   3. The buffer is written to the start of the region, and the new offsets are journaled.
 //
-// Blocks may be deleted during compaction, because the journal identifies them by index, not by
-// offset.
+// It is safe to delete a block while compaction moves it, because the journal identifies the block
+// by its index, which does not change.
 //
 // A crash during compaction is safe: any overwritten block fails its checksum and becomes a cache
 // miss.

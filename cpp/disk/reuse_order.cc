@@ -183,8 +183,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// Returns a region that has pending evictions for an over-quota tenant. Finishing those first
-// avoids evicting more than the quota requires.
+// Returns a region in which an over-quota tenant's blocks are already marked for eviction. Reusing
+// that region avoids marking more blocks than necessary.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {

@@ -50,8 +50,7 @@ class ReuseOrder {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
     uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
-    // `last_generation` is compared with each region's `protected_until`, to tell whether the
-    // region is still protected from eviction.
+    // A region is protected from eviction until this counter reaches its `protected_until`.
     uint64_t last_generation = 0;
     // Quota enforcement skips blocks accessed since this time, because a read may still need them.
     Stamp in_use_since = UINT64_MAX;

@@ -29,8 +29,8 @@
 
 namespace kvstore {
 
-// Pinning host memory consumes GPU memory, for the GPU's page tables. The default limit is half of
-// the 512 MiB that vLLM leaves for allocations outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES).
+// This is the default limit on the GPU memory used by page tables for pinned host memory. It is
+// half of the 512 MiB that vLLM leaves free outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES).
 inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
 
 // DeviceReport lists the host's GPUs for diagnostics. If they cannot be listed, `error` says why.
@@ -155,8 +155,8 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Returns a description of the GPU copy path for the user. This is the text `direct` if the copy
-  // kernel is in use, and otherwise the reason why it is not.
+  // Describes for the user how this GPU copies blocks. Returns the `direct` argument if the copy
+  // kernel is in use, and otherwise says why it is not.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.

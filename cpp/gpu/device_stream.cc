@@ -8,11 +8,11 @@ namespace kvstore {
 namespace {
 
 constexpr uint64_t kBufferBytesMin = uint64_t{64} << 10;
-// Blocks whose contiguous pieces average at least this size are copied by DMA. At that size, DMA is
-// as fast as the copy kernel, and takes no SMs from the model.
+// DMA is used if a block's contiguous ranges average at least 32 KiB. For such ranges, DMA is as
+// fast as the copy kernel, and takes no SMs from the model.
 constexpr uint64_t kBatchedPieceBytesMin = uint64_t{32} << 10;
-// If the driver cannot batch copies, each piece costs a driver call, so DMA pays off only from this
-// piece size.
+// If the driver cannot batch copies, each contiguous range costs a driver call. DMA then pays off
+// only for ranges of 1 MiB or more.
 constexpr uint64_t kSinglePieceBytesMin = uint64_t{1} << 20;
 // Batches are kept small, because NVIDIA driver 580 is reported to crash or hang on batches of tens
 // of thousands of copies.
@@ -59,8 +59,8 @@ std::unique_ptr<DeviceStream> DeviceStream::open(const Device& device, const Gpu
 DeviceStream::~DeviceStream() {
   const Device::Current current(device_);
   const CudaDriver& driver = device_.driver();
-  // Wait for pending copies before freeing their buffers. An error is ignored, because it also ends
-  // those copies.
+  // Wait for pending copies before freeing their buffers. A CUDA error can be ignored here, because
+  // it means that the copies have stopped.
   driver.synchronize(stream_);
   driver.destroy_stream(stream_);
   for (void* const memory : {halves_[0].memory, halves_[1].memory, table_.memory}) {

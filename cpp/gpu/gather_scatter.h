@@ -25,7 +25,8 @@ using u64 = unsigned long long;
 
 constexpr u32 kWarpThreads = 32;
 constexpr u32 kBlockThreads = 512;
-constexpr u32 kWordsInFlight = 4;  // A thread loads this many words before it stores any of them.
+// A thread loads this many words before it stores them, to hide memory latency.
+constexpr u32 kWordsInFlight = 4;
 constexpr u32 kTileWords = kWarpThreads * kWordsInFlight;
 constexpr u32 kDims = 4;
 constexpr u32 kBytesMax = 1U << 31;  // The kernel handles only blocks smaller than this.

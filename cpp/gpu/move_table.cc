@@ -44,8 +44,7 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   if (!is_new) return known->second;
   const size_t first = shapes_.size();
   if (block.runs() == nullptr) {
-    // All contiguous blocks share one Shape. It is given the maximum length, so that it fits any of
-    // them.
+    // One maximum-length Shape can describe any contiguous block, so all such blocks share it.
     add_run({0, kernel::kBytesMax, {}}, first);
   } else {
     for (const StridedRun& run : *block.runs()) add_run(run, first);

@@ -18,7 +18,8 @@ namespace {
 // Pinning host memory can block the engine's kernel launches, so the pool is pinned in chunks that
 // take only milliseconds.
 constexpr uint64_t kPinChunkBytes = 16 * kFrameBytes;
-// While the engine is busy, the pinning thread sleeps this many times as long as it works.
+// While the engine is busy, the pinning thread sleeps four times as long as it works, because
+// pinning can block kernel launches.
 constexpr int kPausePerPin = 4;
 constexpr std::chrono::milliseconds kCallPoll{1}, kPinPauseMax{200};
 constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
@@ -28,9 +29,8 @@ constexpr int kPausesForCallsMax = 20;
 // Pinning host memory needs GPU memory for page tables, so it pauses while the GPU has less than
 // this much free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// Pinning one chunk of host memory is assumed to use at most this much GPU memory for page tables
-// (64 KiB, allocated in 2 MiB units). If free GPU memory drops by more, the inference engine must
-// have allocated the rest.
+// The GPU page tables for one pinned chunk should need at most 4 MiB (64 KiB, allocated in 2 MiB
+// units). Any further drop in free GPU memory is therefore attributed to the inference engine.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
 // The inference engine counts as idle if it has started no step for this long. Pinning can then run
@@ -40,7 +40,7 @@ constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
-// This many pools are being unpinned, so the GPU memory for their page tables will soon be free.
+// This counts the pools that are being unpinned. Their GPU page tables will soon be freed.
 std::atomic<int> pools_unpinning{0};
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }

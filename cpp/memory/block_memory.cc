@@ -11,8 +11,8 @@ namespace kvstore {
 
 namespace {
 
-// If a block's contiguous pieces average less than this size, the block is copied through a small
-// staging buffer.
+// A block whose contiguous ranges average less than 1 KiB is copied through a staging buffer,
+// because many tiny copies are slow.
 constexpr uint64_t kSmallPieceBytes = 1024;
 
 }  // namespace
@@ -225,8 +225,8 @@ struct Lattice {
   uint64_t piece_bytes = 0;
   // With negative strides, the array's lowest address is this many bytes below its base address.
   uint64_t shift = 0;
-  // `nested` holds the dimensions that are laid out as in an ordinary array, without interleaving.
-  // They are sorted by stride.
+  // `nested` holds the regular dimensions, sorted by stride. As in a C array, each stride steps
+  // over all of the inner dimensions.
   Dims nested;
   // The dimensions in `nested` cover an address range of this many bytes.
   uint64_t nested_reach = 0;

@@ -26,7 +26,7 @@ inline constexpr size_t kArrayDimsMax = 64;
 // dimension varies fastest. A contiguous array is represented as one piece with no dimensions.
 struct StridedRun {
   struct Dim {
-    uint64_t count;  // The count is always at least 2.
+    uint64_t count;  // The count is at least 2, because dimensions of size 1 are dropped.
     int64_t stride;  // The stride is in bytes, and may be zero or negative.
   };
   uintptr_t base = 0;  // This is the offset of the array's first piece from BlockMemory::origin().
@@ -111,7 +111,7 @@ class MemoryCursor {
   uintptr_t origin_;
   size_t run_ = 0;
   uintptr_t piece_ = 0;  // `piece_` is the address of the current piece.
-  uint64_t used_ = 0;    // This many bytes of the current piece have been consumed.
+  uint64_t used_ = 0;    // `used_` is the cursor's byte offset within the current piece.
   uint64_t piece_bytes_ = 0;
   // index_[d] is the cursor's index along dimension d of the current strided array.
   std::array<uint64_t, kArrayDimsMax> index_;
@@ -120,8 +120,8 @@ class MemoryCursor {
 // Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
 // as a copy destination.
 //
-// The overlap check costs one sort, or more if the blocks are interleaved in memory. To bound the
-// cost, a layout with over a million irregular sub-arrays is assumed to overlap.
+// The overlap check is slow for irregular, interleaved layouts. Beyond about a million sub-arrays,
+// it therefore gives up and conservatively reports an overlap.
 bool any_overlap(std::span<const BlockMemory> blocks);
 // Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);

@@ -86,8 +86,7 @@ std::string MemoryRoom::describe() const {
   return mib_text(available) + " available of the " + mib_text(limit) + " of " + owner;
 }
 
-// The root cgroup is always included, because inside a container it may be the only one visible,
-// and then holds the container's limits.
+// The root cgroup is always included, because a container may see its own cgroup as the root.
 std::vector<HostLimits::Cgroup> HostLimits::cgroups(const std::string& controller) const {
   std::vector<Cgroup> groups;
   std::ifstream file(root_ + "/proc/self/cgroup");
@@ -152,8 +151,8 @@ MemoryRoom HostLimits::cgroup_memory() const {
            : limit_in(folder + "memory.limit_in_bytes");
     if (limit >= kNoLimit) continue;
     uint64_t used = count_in(folder + (v2 ? "memory.current" : "memory.usage_in_bytes"));
-    // Subtract the reclaimable page cache from the memory in use. The active_file and inactive_file
-    // counters are right for this, because they exclude shared memory.
+    // The page cache is reclaimable, so it does not count as used memory. Its size is taken from
+    // active_file and inactive_file, which exclude shared memory.
     const std::string total = v2 ? "" : "total_";
     for (const std::string& cache :
          fields_in(folder + "memory.stat",

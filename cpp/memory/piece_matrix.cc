@@ -153,8 +153,8 @@ void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   };
   Axis outer{matrix.rows, matrix.row_stride, matrix.columns * bytes};
   Axis inner{matrix.columns, matrix.column_stride, bytes};
-  // Order the loops so that the strided matrix is accessed sequentially, because it is not in the
-  // CPU cache, whereas the contiguous buffer is.
+  // Order the loops so that the strided matrix is accessed sequentially. Jumping around in the
+  // contiguous buffer is cheap, because that buffer is in the CPU cache.
   if (std::abs(outer.stride) < std::abs(inner.stride)) std::swap(outer, inner);
   for (uint64_t i = 0; i < outer.count; ++i) {
     uint8_t* piece = matrix.base + static_cast<int64_t>(i) * outer.stride;

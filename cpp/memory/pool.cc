@@ -17,8 +17,7 @@ void require_in_pool(bool holds, const char* rule) {
   abort();
 }
 
-// Splits the extents at 2 MiB frame boundaries, and calls use(frame, first_cell, num_cells) for
-// each resulting range.
+// Splits the memory ranges at 2 MiB frame boundaries, and calls the `use` callback for each part.
 template <class Use>
 void for_each_run(const Extents& extents, Use&& use) {
   for (const Extent& extent : extents) {
@@ -147,8 +146,8 @@ void Pool::mark_frame_taken(uint32_t frame) {
   --num_free_frames_;
 }
 
-// Takes a free 2 MiB frame. If there is none, it reclaims an empty frame from another size class.
-// REQUIRES: the size class that needs the frame has no free cell left.
+// Takes a free 2 MiB frame, or else reclaims an empty one from another size class.
+// REQUIRES: the requesting size class is out of space.
 std::optional<uint32_t> Pool::take_frame() {
   if (num_free_frames_ == 0) {
     if (idle_.size == 0) return std::nullopt;
@@ -238,13 +237,11 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
                [&](uint32_t frame, uint32_t, uint32_t cells) { count_taken(frame, cells, taken); });
 }
 
-// Takes an empty frame away from its size class, so that any class can use it. The frame's free
-// slots are destroyed.
+// Takes an empty 2 MiB frame away from its size class, so that any class can use it.
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // Destroy the frame's slots one by one. Destroying the last one frees the frame, which ends the
-    // loop.
+    // The loop ends because destroying the frame's last slot marks the frame as free.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -270,8 +267,8 @@ uint64_t Pool::free_cells() const {
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Adds up to `most` consecutive free cells of a frame to a large block's slot, and returns how many
-// it added. It takes the first free range that is long enough, or else the longest.
+// Extends a large block's allocation by up to `most` adjacent 8 KiB cells, and returns how many it
+// added. The search within `frame` is first-fit, and falls back to the longest free range.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -297,7 +294,7 @@ uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* l
   return best_cells;
 }
 
-// Destroys an unused slot for a large block. Any frame that then has no slots becomes free.
+// Releases the memory of an unused large allocation, so that blocks of other sizes can use it.
 void Pool::break_large(SlotId slot) {
   unlist_large(slot);
   const LargeSlot large = std::move(large_.at(slot));
@@ -329,8 +326,8 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Creates a slot from the next unused cell in the frame that the size class is filling. The slot is
-// not put on a free list.
+// Creates a new slot in the unused part of the size class's current slab. The slot is not put on a
+// free list.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -393,8 +390,8 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Returns whether to store a small block among the large blocks. This avoids dedicating a 2 MiB
-// frame to a rarely used size class when many frames are already partly empty.
+// Returns whether a small block should use memory meant for large blocks. In a fragmented pool,
+// that wastes less than giving a rare block size its own 2 MiB frame.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -419,8 +416,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // Advance the slot's generation to invalidate old references to it. The step is 2, because the
-  // value must stay odd until the block is committed.
+  // Advance the slot's generation to invalidate old references to it. Adding 2 keeps the value odd,
+  // which tells readers that the block is not complete yet.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};

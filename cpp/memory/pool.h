@@ -52,15 +52,14 @@ inline constexpr SizeClass kLargeClass = kNumClasses;
 uint32_t cells_per_frame(SizeClass size_class);
 uint64_t cell_bytes(SizeClass size_class);
 
-// A Shape is the size class and the number of cells that a block needs.
+// A Shape is the size of a block's allocation, given as a number of fixed-size cells.
 struct Shape {
   SizeClass size_class = kLargeClass;
   uint32_t cells = 1;
   auto operator<=>(const Shape&) const = default;
 };
 Shape shape_of(uint64_t bytes);
-// Returns the Shape (size class and cell count) for storing a block of this size in the given
-// class.
+// Returns the allocation that a block of `bytes` needs in the given size class.
 Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
 // Returns how many blocks of this shape fit into the given number of empty frames.
@@ -76,13 +75,14 @@ inline constexpr unsigned kEntryBits = 24;
 inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 
 struct PoolUsage {
-  uint64_t capacity_bytes = 0;  // The capacity counts only frames that are backed with memory.
-  uint64_t free_bytes = 0;      // Free memory includes both free frames and free slots.
+  uint64_t capacity_bytes = 0;  // The capacity counts only memory that has been faulted in.
+  uint64_t free_bytes = 0;      // Free memory includes the unused space within each size class.
   uint64_t taken_bytes = 0;     // This is the total size of all allocated slots, including padding.
   uint32_t free_frames = 0;
   // `largest_free_run` is the largest number of consecutive free frames.
   uint32_t largest_free_run = 0;
-  uint64_t slots = 0;  // This many slots are allocated, whether or not they are committed.
+  // `slots` counts the allocations, including those whose block is still being written.
+  uint64_t slots = 0;
 };
 
 class Pool {
@@ -113,15 +113,14 @@ class Pool {
 
   // REQUIRES: the slot stays allocated during the call.
   Extents extents(SlotId slot, uint64_t length) const;
-  // Returns how many slots of this shape can be allocated without eviction. The result is capped at
-  // `most`.
+  // Returns how many more blocks of this shape fit without eviction, up to `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
-  // An Occupant is a slot in use within a frame. Eviction frees a frame by evicting all its
-  // occupants.
+  // An Occupant is a block that must be evicted to free a given 2 MiB frame.
   struct Occupant {
     SlotId slot;
-    EntryRef entry;  // kNoEntry means that the slot is not committed yet, and cannot be evicted.
+    // kNoEntry means that the block is still being written, so it cannot be evicted.
+    EntryRef entry;
   };
   std::vector<Occupant> occupants(uint32_t frame) const;
   // Returns the frames that the slot occupies. The result is only a hint, because the slot may have
@@ -143,14 +142,14 @@ class Pool {
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // This array holds, for each size class, the free bytes in that class's partly used frames. No
-  // other class can use that memory.
+  // This array measures fragmentation. For each size class, it holds the free bytes that only that
+  // class can use.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
   // Returns a few partly used frames of the size class, emptiest first.
   std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;
-  // Allocates all free cells of a frame, so that no new block is placed there while compaction
-  // empties the frame.
+  // Reserves all free space in a 2 MiB frame, so that no new block lands there while compaction
+  // empties it.
   std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
@@ -171,10 +170,10 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // `num_owned` counts the frame's cells that belong to a slot, whether allocated or free. For
-    // small blocks, these are always the frame's first cells.
+    // `num_owned` counts the cells that are in use or on a free list. For small blocks, cells are
+    // handed out in address order.
     uint32_t num_owned = 0;
-    uint32_t num_taken = 0;           // This many of the frame's cells belong to allocated slots.
+    uint32_t num_taken = 0;           // `num_taken` counts the cells that are in use.
     std::unique_ptr<SlotId[]> cells;  // cells[i] is the slot that owns cell i, or kNoSlot.
     Neighbours idle;
     Neighbours open;
@@ -197,8 +196,7 @@ class Pool {
   struct LargeSlot {
     uint32_t cells = 0;
     Extents extents;  // Adjacent cells are merged into one extent.
-    // A small block may be stored in a slot meant for large blocks. `borrower` is then the small
-    // block's size class.
+    // If a small block uses this large allocation, `borrower` is that block's size class.
     SizeClass borrower = kLargeClass;
   };
   struct FreeList {
@@ -251,21 +249,21 @@ class Pool {
   size_t free_hint_ = 0;          // The search for a free frame starts at this word of free_bits_.
   FrameList idle_{&Frame::idle};  // These frames are empty, but still assigned to a size class.
   uint32_t num_idle_of_[kNumClasses + 1] = {};
-  // These frames hold large blocks, and still have unassigned cells.
+  // These 2 MiB frames hold large blocks, and have space left.
   FrameList open_{&Frame::open};
   uint64_t num_open_cells_ = 0;
-  // The slots in free_large_ hold this many cells in total.
+  // This is the total size of the free_large_ lists, in units of 8 KiB.
   uint64_t num_kept_cells_ = 0;
   std::vector<Slot> slots_;
   std::vector<SlotId> vacant_slots_;
   FreeList free_small_[kNumClasses];
-  // carving_[c] is the frame from which size class c creates new slots, or kNoFrame.
+  // carving_[c] is the 2 MiB frame that size class c is currently filling, or kNoFrame.
   uint32_t carving_[kNumClasses];
   // Free slots for large blocks are kept in one list per size. The key is the size in cells.
   std::map<uint32_t, FreeList> free_large_;
   std::unordered_map<SlotId, LargeSlot> large_;
-  // num_borrowed_[c] is the memory that small size class c uses in the frames for large blocks,
-  // counted in 8 KiB cells.
+  // Small blocks may borrow memory meant for large blocks. This array holds the amount that each
+  // size class has borrowed, in units of 8 KiB.
   uint64_t num_borrowed_[kLargeClass + 1] = {};
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;

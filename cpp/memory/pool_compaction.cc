@@ -23,8 +23,8 @@ Pool::Holes Pool::holes() const {
   return holes;
 }
 
-// The search covers only frames with recently freed cells, because scanning a large pool is too
-// slow.
+// Only frames in which a block was recently freed are searched, because scanning a large pool is
+// too slow.
 std::vector<uint32_t> Pool::frames_with_holes(SizeClass size_class) const {
   constexpr size_t kFramesMax = 16, kSlotsMax = 1024;
   const std::lock_guard lock(mutex_);
@@ -62,8 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // Free the empty frames first. Otherwise compaction could move blocks into one of them, which
-  // would gain nothing.
+  // Take the empty frames away from their size classes, so that compaction does not move blocks
+  // into them. That would only swap one empty frame for another.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

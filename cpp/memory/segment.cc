@@ -114,8 +114,8 @@ bool Segment::fits(std::string* error) {
     return true;  // Huge pages are never swapped out, so the mlock() limit does not apply.
   }
   if (options_.grow) {
-    // Cap the pool's maximum size at the host's total memory, because metadata for that size is
-    // allocated up front.
+    // A pool can never outgrow the host's memory, so cap its size there. A larger size would only
+    // waste metadata, which is allocated up front.
     if (const uint64_t total = host_.machine_memory().limit; total < bytes()) {
       add_notice("warning", pool + " cannot grow beyond the host's " + mib_text(total));
       num_frames_ = static_cast<uint32_t>(total / kFrameBytes);

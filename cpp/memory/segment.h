@@ -43,8 +43,9 @@ struct SegmentTail {
   // `num_needs` is a reference count on the pool's memory. When the node dies, clients free that
   // memory at once if the count is zero. Any read still in progress then fails.
   //
-  // Leased prefix hits and zero-copy views each hold a reference to the pool's memory. The node
-  // also takes one for older clients, for a clean shutdown and for a warm restart.
+  // Clients hold a reference while they have a leased prefix hit or a zero-copy view, so that the
+  // data outlives the node. The node itself holds one if it serves older clients, shuts down
+  // cleanly or does a warm restart.
   //
   // A pool on reserved huge pages is never freed early, because a client that touched a freed huge
   // page could get SIGBUS.

@@ -75,10 +75,9 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// One in 2^kLongShift keys is sampled, and its eviction record is kept longer than those of other
-// keys.
+// Evictions are remembered for longer for a sample of the keys, namely one in 2^kLongShift.
 inline constexpr unsigned kLongShift = 5;
-// This bit is set in the fingerprint of a sampled key.
+// This fingerprint bit marks the sampled keys whose eviction is remembered for longer.
 inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
 
 // Returns a block's 64-bit fingerprint. It ignores the rank in the key, so all ranks get the same

@@ -37,7 +37,7 @@ inline BlockKey with_shard(const BlockKey& key, Shard shard) {
              uint64_t{std::rotl(shard.world_size, 8)} << 48;
   return {std::bit_cast<decltype(key.bytes)>(words)};
 }
-// With at most this many ranks, the master keeps one index entry per block, not one per rank.
+// Up to this world size, all ranks of a block share one entry in the master's index.
 inline constexpr uint16_t kGroupedRanksMax = 64;
 
 // If a prompt prefix has at least this many blocks, a client sends its keys to a node only once.

@@ -25,9 +25,9 @@ CopyLoop copy_loop();
 // Returns the selected loop's name, or null if KVSTORE_COPY_LOOP is invalid for this CPU.
 const char* copy_loop_name();
 
-// Returns whether a system call would copy slowly into `target`. On AMD CPUs with FSRM, Linux's
-// copy routine is very slow from page-aligned data to an address 1 to 31 bytes into a page. Large
-// malloc() buffers have such addresses.
+// Returns whether a system call would copy slowly into `target`. On AMD CPUs with FSRM, Linux
+// copies page-aligned data slowly if the destination starts 1 to 31 bytes into a page, as large
+// malloc() buffers do.
 bool kernel_copies_slowly_to(uintptr_t target);
 
 }  // namespace kvstore

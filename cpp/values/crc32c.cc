@@ -255,8 +255,8 @@ constexpr size_t kStreamBytesMin = 2048;
 // Without prefetching, copies at random addresses were 10-25% slower (measured without huge pages).
 constexpr size_t kPrefetchBytes = 512;
 
-// Short copies prefetch the memory after their input, which is usually copied next. That made 4-16
-// KiB copies 1.5x faster. A copy is short if each third of it is at most this size.
+// Copies of up to about 18 KiB (three CRC streams of 6 KiB) also prefetch past their end, because
+// that memory is usually copied next. This made 4-16 KiB copies 1.5x faster.
 constexpr size_t kShortLaneBytes = size_t{6} << 10;
 
 KVSTORE_COPY_TARGET inline uint64_t add32(uint64_t crc, __m256i words) {

@@ -25,8 +25,8 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// A put uses the local node if unused blocks survive there at least 80% as long as on the best node
-// in the cluster.
+// A put prefers the local node, unless that node evicts blocks too soon. Blocks must survive there
+// at least 80% as long as on the best node.
 inline constexpr double kAgeShare = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
@@ -57,8 +57,8 @@ struct Candidate {
   NodeLoad load{};
   bool slow = false;  // `slow` is true if the caller has found the node to be slow.
 
-  // Returns how long an unused block survives on this node. The result is infinite if the node has
-  // free space, and very large if it can evict over-quota blocks instead.
+  // Returns how long an unused block survives on this node. A node with free space evicts nothing,
+  // so the result is infinite. It is very large if over-quota blocks would be evicted first.
   double age() const {
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
@@ -71,9 +71,8 @@ struct Candidate {
 // Otherwise a new, empty node would attract all puts and overload its NIC.
 inline constexpr double kFreeShareFactor = 2;
 
-// Keeps nodes with free space from attracting all puts, by treating them as full for a fraction of
-// the keys (see kFreeShareFactor). The caller's local node is exempt, unless its host has several
-// nodes.
+// Treats nodes with free space as full for some keys, so that they do not attract all puts (see
+// kFreeShareFactor). A node that is the only one on the caller's host is exempt.
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -91,8 +90,8 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   }
 }
 
-// Steers a put away from nodes that would have to evict blocks that the adaptive policy wants to
-// retain. If all nodes would have to, the one with the most room is preferred.
+// Prefers nodes that can store the put without evicting blocks that the adaptive policy protects.
+// If there are none, it prefers the node with the most room.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -120,8 +119,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    // Do not rank by eviction age if some nodes cannot report it (wire protocol version 1), because
-    // they would get no puts.
+    // Old nodes (wire protocol version 1) do not report how soon they evict. Ranking by that would
+    // give them no puts, so it is turned off.
     if (any_unknown && !any_local) by_age_ = false;
   }
 

@@ -41,8 +41,8 @@ struct SessionTiming {
 
 // This struct holds the timings for a client's calls.
 struct CallTiming {
-  // A long wait on a node, such as for free space, is split into requests of this length, so that
-  // it can be cancelled.
+  // A long wait, such as for free space on a node, is split into requests of this duration, so that
+  // the caller can cancel between them.
   Nanos room_slice = 50 * kMillisecond;
   // If a put has reserved its memory before the deadline, it gets this much extra time to finish.
   Nanos late_commit = 200 * kMillisecond;
@@ -61,8 +61,8 @@ struct CallTiming {
 struct ClusterTiming {
   // A call that is waiting for a node or a replica polls at this interval.
   Nanos cluster_retry = 10 * kMillisecond;
-  // A lookup waits at least this long for the master before it asks the nodes directly, unless the
-  // lookup's timeout is very short.
+  // A lookup gives the master at least this long to answer, and then asks the nodes directly. A
+  // very short lookup timeout overrides this minimum.
   Nanos master_turn = 50 * kMillisecond;
   // If clearing a namespace fails on one master, the client waits this long before it tries the
   // next, because a leader election may be in progress.
@@ -78,8 +78,8 @@ struct ClusterTiming {
   // A node caches the keys of a long prompt prefix for this long, so that the client need not send
   // them with every put.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // While a long prompt is being saved, its earlier blocks are touched this often, so that adaptive
-  // eviction keeps protecting them as new blocks.
+  // While a long prompt is being saved, its earlier blocks are marked as used this often, so that
+  // they are not evicted before the save ends.
   Nanos chain_stamp = 2'000 * kMillisecond;
   // A client asks the master how full the nodes are at most this often, as part of a lookup. Large
   // clusters use a longer interval.
@@ -105,8 +105,8 @@ struct NetworkTiming {
   Nanos stall_min = 50 * kMillisecond;
   // A stalled TCP path fails over after at most this long, even if the deadline is far away.
   Nanos stall_max = 200 * kMillisecond;
-  // A stalled control connection fails over after this long. The value must be below
-  // maintenance_idle.
+  // A stalled control connection switches network paths after this long. That must happen before
+  // the client's health check (maintenance_idle) times out.
   Nanos control_stall = 900 * kMillisecond;
   // A failed network path is probed again after this backoff, which doubles with each failure.
   Nanos path_rest = 250 * kMillisecond;
@@ -157,8 +157,8 @@ struct ServerTiming {
   // A put waits up to this long for the master to index the new blocks. After that it returns with
   // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // A put waits up to this much longer than put_report for a distant master, to allow for network
-  // latency. The sum must be below late_commit.
+  // If the master is far away, a put waits up to this much extra time for it. The total wait must
+  // stay below late_commit, or the client would time out first.
   Nanos put_report_far = 145 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
@@ -176,7 +176,8 @@ struct MemberTiming {
   Nanos master_lookup_again = 2'000 * kMillisecond;
   // The handshake with a master and the join request may each take this long.
   Nanos join = 2'000 * kMillisecond;
-  // A node retries a lost master this often. The value must be below MasterTiming::settling.
+  // A node retries a lost master this often. The value must be below MasterTiming::settling, so
+  // that the node rejoins before a new master trusts its index.
   Nanos join_again = 1'000 * kMillisecond;
   // A node batches block changes for this long before it reports them to the master. It reports at
   // once if a put is waiting for the master's acknowledgement.
@@ -231,8 +232,8 @@ struct CopyTiming {
   // A node rejects a replica that takes longer than this to arrive. This limits how long it must
   // keep the tombstones of deleted blocks.
   Nanos copy_ttl = 30'000 * kMillisecond;
-  // After a put, a node waits this long before it propagates the access time to the block's other
-  // replicas, because the client may still be writing them.
+  // A node waits this long after a put before it marks the block's other replicas as used, because
+  // the client may still be writing them.
   Nanos replica_wait = 1'000 * kMillisecond;
   // Accesses to a block are propagated to its other replicas at least this often.
   Nanos use_period_max = 60'000 * kMillisecond;
@@ -252,9 +253,9 @@ struct MasterTiming {
   // Block deletions stop waiting for a node that has been unresponsive for this long, so that they
   // finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // The master stops sending readers to an unresponsive node this long before deletions start to
-  // skip that node. Readers could otherwise see deleted blocks. The value must exceed location_ttl
-  // + master_tick.
+  // Deletions eventually skip an unresponsive node. The master stops sending readers to that node
+  // this much earlier, so that they cannot see deleted blocks. The value must exceed location_ttl +
+  // master_tick.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
@@ -297,8 +298,8 @@ struct MasterTiming {
   // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
   // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A stopped node's last report may still be in transit for this long. A report within that time
-  // does not prove that the node is running.
+  // A node's report can arrive up to this long after the node has stopped, so such a report does
+  // not prove that it is running.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -316,7 +317,7 @@ struct EtcdTiming {
   Nanos leads = 4'000 * kMillisecond;
   // A master treats the state that it has read from etcd as current for this long.
   Nanos holds = 2'000 * kMillisecond;
-  // A master counts as out of date once it has known fewer nodes than another master for this long.
+  // A master that knows fewer nodes than another master is considered out of date after this long.
   // Brief differences are normal while nodes join.
   Nanos behind = 2'500 * kMillisecond;
 };

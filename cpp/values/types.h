@@ -118,8 +118,8 @@ inline constexpr Nanos kMillisecond = 1'000'000;
 
 // A Stamp is a block's last-access time, which orders blocks for eviction (policy/policy.h).
 using Stamp = uint64_t;
-// This many low bits of a Stamp encode the block's position in its prompt. The remaining bits hold
-// the access time.
+// The low 16 bits of a Stamp encode the block's position in its prompt, and the other bits hold the
+// access time.
 inline constexpr unsigned kDepthBits = 16;
 
 // BlockRecord is the metadata that a lower tier, such as the SSD, stores with each block.
@@ -149,13 +149,14 @@ struct RecordUse {
 
 // EvictionClass is the adaptive policy's eviction hint for a block (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// PlanTerms holds the expiry time and the block age limits of an adaptive eviction plan.
+// PlanTerms says how long the adaptive policy's eviction decisions are valid, and which block ages
+// they cover.
 struct PlanTerms {
   Nanos until = 0;
   // `horizon` is the last-access time of the oldest block that plain LRU would still hold.
   Stamp horizon = 0;
-  // Blocks last accessed before this time are evicted first, because the adaptive policy no longer
-  // tracks them. This overrides a kRetain hint.
+  // The adaptive policy no longer tracks blocks last accessed before this time. They are therefore
+  // evicted first, even if it once chose to retain them.
   Stamp retained_since = 0;
 };
 
@@ -166,7 +167,7 @@ struct NodeLoad {
   bool known = false;
   // `eviction_age` is the time since the next block to be evicted was last accessed.
   Nanos eviction_age = 0;
-  // If this is nonzero, the node need not evict anything, so `eviction_age` is treated as infinite.
+  // A node with free bytes need not evict anything, so its `eviction_age` is treated as infinite.
   uint64_t free_bytes = 0;
   bool draining = false;
   // `ssd_age` is how long an unused block survives on the SSD tier. It is 0 until the tier is full.

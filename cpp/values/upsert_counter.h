@@ -9,8 +9,8 @@
 //   3. B returns, and sees the counter jump from 0 to 3. Skipped values mean that B may have missed
 //      upserts, so it drops the namespace's objects.
 //
-// The counter is incremented three times because an earlier, failed attempt may have left a node at
-// 1. That node must still see a skipped value.
+// Three increments ensure that a returning node sees a gap, even if an earlier, failed attempt had
+// already raised its counter to 1.
 //
 // A node that cannot reach a master may be missing upserts. It therefore stops serving all
 // namespaces that use upsert.

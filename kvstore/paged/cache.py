@@ -278,7 +278,7 @@ class PageTransfers:
 
     def drain(self) -> Drained:
         """Returns the transfers that have finished since the last call, without blocking."""
-        # Tell the background page-locking thread to slow down while the engine is busy.
+        # Report that the engine is busy, so that background memory pinning yields to it.
         _core.note_engine_work()
         with self._lock:
             unfinished = {(t.loads, t.tag) for t in self._under_way if not t.done()}

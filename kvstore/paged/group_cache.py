@@ -111,7 +111,7 @@ class _GroupPages:
                 f"only be read by as many ranks as stored them ({self._size})"
             )
         theirs = self._group.block_spec(writers).heads_per_rank
-        # `copies` is the number of ranks that shared each KV head in the engine that saved it.
+        # In the engine that saved the block, each KV head was replicated on `copies` ranks.
         copies = max(1, writers // heads)
         begin = self._rank * heads // self._size
         end = begin + self._form.heads_per_rank
@@ -249,7 +249,7 @@ class GroupCache(PageTransfers):
         return saves
 
     def _puts(self, chain: npt.NDArray[np.uint8], spans: Sequence[Span]) -> list[_Put]:
-        # Blocks that have left the attention window are put first, so that they are evicted first.
+        # Save blocks outside the attention window before the rest, so LRU evicts them sooner.
         passed: list[_Put] = []
         prefixes: list[_Put] = []
         recent: list[_Put] = []
@@ -259,11 +259,11 @@ class GroupCache(PageTransfers):
             if not self._keys.stores(span.group):
                 continue
             (row,) = self._keys.of(chain, span.group, [self._keys.own_shard(span.group)], size)
-            # Keep slightly more than one window, because a hit must end before the last token.
+            # A hit ends before the last token, so its window starts slightly earlier.
             back = 0 if group.kind == "state" else self._keys.unit
             start = int(group.first_needed(max(0, span.end * group.block_tokens - back)))
             if count := max(0, start - span.first):
-                # Reverse the blocks so the oldest is evicted first, as eviction starts at the end.
+                # Eviction starts at the end of a put, so move the oldest block to the end.
                 old = numbers[:count][::-1]
                 passed.append((span.group, old, row[span.first : start][::-1].copy()))
             needed, pages = storable(row[start : span.end], numbers[count:])

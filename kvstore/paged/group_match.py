@@ -152,7 +152,7 @@ class GroupMatcher:
                 for group in sharded
             )
         ]
-        # Include the full TP size, because kvstore 0.4.0 and older did not deduplicate KV heads.
+        # Also try this engine's TP size, because kvstore up to 0.4.0 stored KV for every rank.
         readable = [keys.spec.world_size, *others]
         self._sizes = [
             list(dict.fromkeys([keys.own_size(number), *(readable if group in sharded else ())]))

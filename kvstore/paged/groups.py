@@ -309,6 +309,6 @@ def _only_group(spec: BlockSpec) -> KVGroup:
         dtype=spec.dtype,
         layout=spec.layout,
         block_bytes=spec.block_bytes if spec.opaque else 0,
-        # A plain BlockSpec does not deduplicate KV heads across ranks, to match `Store.put`.
+        # With a plain BlockSpec, every rank stores its own KV heads, as `Store.put` does.
         shards=max(spec.world_size, spec.kv_heads),
     )

@@ -231,7 +231,7 @@ class LayerSave(_Steps[PutResult]):
         """Waits for the save and returns its result. An uncommitted save is aborted first. Raises
         TimeoutError after `timeout` seconds, and the errors of `Store.put`.
         """
-        # Skip the abort if the save has failed, so that later `layer` calls stay harmless.
+        # A failed save is not aborted, because later `layer` calls would then raise.
         if not self.done():
             self.abort()
         return super().wait(timeout)
@@ -304,7 +304,7 @@ class LayerLoad(_Steps[GetResult]):
     ) -> None:
         super().__init__(call)
         self._lease_from, self._is_held = lookup, is_held
-        # `_first` is the first block of the current batch, since SSD loads may take several.
+        # A load from SSD may need several batches; the current one starts at block `_first`.
         self._first, self._has_more = 0, False
         self._codes = np.full(len(call.pages), Status.MISS, np.uint8)
         self._leases: _core.Leases | None = None
