@@ -165,8 +165,10 @@ def check_reach(listen: Iterable[str], token_file: object) -> None:
 
 
 def connections_within_limit(wanted: int) -> int:
-    """Lifts the open-file limit to its maximum, and returns `wanted`, capped to fit that limit.
-    Some descriptors are kept in reserve, so that a full server can still send new clients an error.
+    """Returns how many connections a server can accept, at most `wanted`.
+
+    This raises the open-file limit as far as allowed. Some descriptors are kept in reserve, so that
+    a full server can still send new clients an error.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -47,7 +47,7 @@ SOURCES: Final = {  # This table maps each source of a prompt's KV to its descri
     "computed": "computed",
 }
 CURVE_ERROR_MAX: Final = 0.04
-# Engines report token counts late, so the store's count may exceed theirs by up to this factor.
+# Lookups may exceed the engines' reported tokens by this factor, since reports arrive late.
 _MATCHED_PER_REPORTED_MAX: Final = 1.5
 _NEARLY_ALL: Final = 0.9
 ID_SHOWN: Final = 12
@@ -306,8 +306,11 @@ def _tokens_in(split: Recent) -> int:
 
 
 def lasting_shares(demand: Demand) -> tuple[float, float, bool] | None:
-    """Returns (engine hit ratio, store hit ratio, is_mixed) since startup, or None if no engine has
-    reported. `is_mixed` is true if the store's ratio may include hits in the engines' own caches.
+    """Returns (engine hit ratio, store hit ratio, is_mixed) since startup, or None without engine
+    reports.
+
+    `is_mixed` is true if some clients do not report their engine's own cache hits, so the store's
+    ratio may be too high.
     """
     spaces = demand.counted
     split = _sum_of([_split(0, of.prompt_tokens, of.tokens, saved_tokens([of])) for of in spaces])
@@ -495,7 +498,7 @@ def other_namespaces(spec: BlockSpec, demand: Demand) -> dict[str, dict[str, tup
         if (space.tenant, space.spec.get("model")) == (spec.tenant, spec.model)
         and space.id != spec.namespace_id.hex()
     ]
-    # The server may list our own namespace under a different id, so exclude it by its fields.
+    # If our namespace's id is not listed, recognise our namespace by its spec and leave it out.
     alike = [space for space in others if space.spec == ours]
     listed = any(space.id == spec.namespace_id.hex() for space in demand.namespaces)
     if not listed and len(alike) == 1:

@@ -33,8 +33,10 @@ class Finalizer:
 
 
 class _AfterHandlers:
-    """Runs the pending finalizers after all `atexit` handlers. It does so in its destructor,
-    because `atexit` frees its handlers only after calling all of them.
+    """Runs the pending finalizers after all `atexit` handlers.
+
+    Python destroys this object only after calling the last handler, so the work is done in the
+    destructor.
     """
 
     def __call__(self) -> None:

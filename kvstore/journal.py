@@ -255,8 +255,8 @@ def _open(path: Path) -> tuple[lmdb.Environment, Head | None]:
 
 
 def _lengthen(table: lmdb.Environment) -> None:
-    """Extends the journal file to the size of LMDB's memory map. LMDB may leave its last pages
-    unwritten, which would make an intact file look truncated.
+    """Extends the journal file to the size of LMDB's memory map, so that an intact file is never
+    mistaken for a truncated one. LMDB itself may leave its last pages unwritten.
     """
     file, size = Path(table.path(), "data.mdb"), table.info()["map_size"]
     if file.stat().st_size < size:
@@ -334,8 +334,8 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """Yields the journal's entries in chunks. Chunks are split only at multiples of `step` SSD
-    regions, because that many regions must be restored together.
+    """Yields the journal's entries in chunks. The SSD's regions are restored in groups of `step`,
+    so a chunk never splits such a group.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]

@@ -23,7 +23,7 @@ def look_for_ucx() -> None:
     is used only if the system has no UCX.
     """
     # Send UCX's log to stderr, so that it does not mix with the program's output.
-    # Set UCX_LOG_FILE only before UCX is loaded; afterwards it would just trigger a warning.
+    # Do not set UCX_LOG_FILE once UCX is loaded, because it would only trigger a warning.
     if b"/libucs" not in Path("/proc/self/maps").read_bytes():
         os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")

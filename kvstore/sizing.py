@@ -13,11 +13,11 @@ from typing import Final
 # This is a node's fixed memory overhead, for Python, connections, buffers and so on.
 NODE_BYTES: Final = 1 << 30
 DISK_BYTES: Final = 512 << 20  # Each disk needs this much DRAM for its write and read buffers.
-# A master needs this much for Python, gRPC, connections and reports in flight.
+# A master needs this much memory for Python, gRPC, connections and reports in flight.
 MASTER_BYTES: Final = 512 << 20
 # A node or client needs this much memory per RDMA NIC, for the queues of two UCX workers.
 RDMA_NIC_BYTES: Final = 64 << 20
-RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA NIC also needs this much per connected process.
+RDMA_PEER_BYTES: Final = 1 << 20  # Each RDMA NIC needs this much memory per connected process.
 
 # A node keeps this much metadata for each block in DRAM, per tensor-parallel rank.
 DRAM_SHARD_BYTES: Final = 300
@@ -33,13 +33,14 @@ INDEX_BLOCK_BYTES: Final = 112
 # A block with more than two shards or replicas needs an extra list in the master's index.
 LIST_BYTES: Final = 16
 LISTED_SHARD_BYTES: Final = 8
-# The adaptive policy needs this much per block, on a master or a standalone node.
+# Adaptive eviction needs this much memory per block, on a master or a standalone node.
 PLAN_BLOCK_BYTES: Final = 170
 
 PAGE_BYTES: Final = 4096
 HUGE_PAGE_BYTES: Final = 2 << 20
 PAGE_ENTRY_BYTES: Final = 8  # A page table entry has this size on both the host and a GPU.
-DRIVER_PAGE_BYTES: Final = 32  # NVIDIA's driver uses at least this much per pinned 4 KiB page.
+# NVIDIA's driver uses at least this much memory per pinned 4 KiB page.
+DRIVER_PAGE_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)

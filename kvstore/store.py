@@ -558,9 +558,11 @@ class Store:
         return self._native.touch(self._matched(keys, 0, 1)[0])
 
     def begin_handovers(self) -> None:
-        """Declares that this client is a prefill engine. The "adaptive" eviction policy then keeps
-        the blocks that this client gets or puts until a decode engine reads them, for at most a
-        minute. Other policies do not need this call.
+        """Declares that this client is a prefill engine, so that its blocks are not evicted before
+        a decode engine reads them.
+
+        The protection covers the blocks that this client gets or puts, and lasts at most a minute.
+        Only the "adaptive" eviction policy needs this call.
         """
         self._native.begin_handovers()
 

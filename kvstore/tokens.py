@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import BlockSpec
 
 LOOK_S: Final = 1.0
-# During a token rotation, a server also accepts the token in a second file with this suffix.
+# While a token is rotated, servers accept a second token from a file with this name suffix.
 ALSO: Final = ".also"
 # A token shorter than this could be brute-forced offline from a recorded handshake.
 SAFE_BYTES_MIN: Final = 16

@@ -134,10 +134,10 @@ class Transfer(Generic[T]):
             self._collect()
 
     def _abandon(self, error: BaseException) -> _Steps:
-        """Cancels the transfer, and raises `error` once its buffers are no longer in use.
+        """Cancels the transfer, and raises `error` once all cancelled transfers have stopped.
 
-        It also waits for all other cancelled transfers. A cancelled `asyncio.gather` returns as
-        soon as one task ends, and its caller may then reuse the buffers of all its transfers.
+        Waiting for only this transfer would be unsafe. A cancelled `asyncio.gather` returns as soon
+        as one task ends, and its caller may then reuse buffers that the other transfers still use.
         """
         import asyncio
 
@@ -202,7 +202,7 @@ class Transfers:
         """Returns a future on the running loop that completes when the transfer is done."""
         import asyncio
 
-        # This call comes first because it raises in a forked child.
+        # This call raises in a forked child, so make it before changing any state.
         self.native.set_awaiting(True)
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()

@@ -48,17 +48,17 @@ def read_rooms(root: str = "", *, huge_pages: bool = False) -> list[Room]:
         return [host, Room(memory["of_cgroup"], of_pod or of_host)]
     contained = any((top / name).exists() for name in _CONTAINER_FILES)
     contained |= any(name in os.environ for name in _CONTAINER_VARIABLES)
-    # A container with no visible memory limit may still have one, so assume no memory is free.
+    # A container may have a hidden memory limit, so to be safe assume that no memory is free.
     # An oversized node would exceed the pod's memory limit and get the engine OOM-killed.
     return [Room(0, of_host) if contained or host.spare_bytes == _NOT_KNOWN else host]
 
 
 def private_bytes(cache_bytes: int, gpus: int, rooms: list[Room], utilization: float = 1) -> int:
-    """Returns the default DRAM size of the engine's private node.
+    """Returns the default DRAM size of the node that an engine starts for itself.
 
-    The size is twice the engine's own cache, if memory allows. All private nodes together may take
-    half of the available memory, and each engine's share is proportional to its GPU count. A GPU
-    memory `utilization` of 1/n is taken to mean that n engines share each GPU.
+    The goal is twice the engine's own cache. To avoid running out of memory, the engines together
+    take at most half of the available memory, divided by their GPU counts. A GPU memory
+    `utilization` of 1/n is taken to mean that n engines share each GPU.
     """
     engines = max(1, int(1 / utilization))
     shares = [

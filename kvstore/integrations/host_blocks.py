@@ -65,7 +65,7 @@ class HostBlocks:
         self._unreported: dict[Hashable, Block] = {}
         self._answers = True
         # `_resyncing` is true while all blocks are rechecked after a node has joined or left.
-        # Blocks that a resync finds missing stay tracked, because their node may come back.
+        # Missing blocks stay tracked during the recheck, because their node may come back.
         self._resyncing = False
 
     def __len__(self) -> int:

@@ -76,7 +76,7 @@ class KvstoreL2Connector:
 
     def submit_batch_set(self, keys: Sequence[str], buffers: Sequence[memoryview]) -> int:
         def save(keys: list[str], buffers: list[memoryview]) -> list[bool]:
-            # LMCache passes chunks in prompt order, which lets the store evict the suffix first.
+            # Chunks arrive in prompt order, so the store can evict a prompt from its end.
             result = self._store.put(keys, buffers)
             self._warnings.check("saved", result)
             return list(map(bool, result))

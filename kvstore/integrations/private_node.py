@@ -164,7 +164,7 @@ def _stop(pid: int, output: int, files: contextlib.ExitStack, owner: int) -> Non
         # An exited node must not be signalled, because its pid may have been reused.
         if _has_ended(output, 0):
             return
-        # Send a signal, because the node sees no EOF on stdin while a forked child holds the pipe.
+        # Send SIGTERM, because closing stdin has no effect if a forked child also holds the pipe.
         os.kill(pid, signal.SIGTERM)
         if not _has_ended(output, 2 * _SAVE_S):
             os.kill(pid, signal.SIGKILL)

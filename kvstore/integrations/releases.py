@@ -33,9 +33,9 @@ def minor_of(version: str) -> Minor:
 class Releases:
     """The range of an engine's minor releases that an adapter is tested with.
 
-    Two fields keep the block keys of older kvstore releases valid. `shared_until` is the last
-    engine release whose version is left out of the keys, as in kvstore 0.3.0. `literal_until` is
-    the last one that uses kvstore 0.4.0's keys (see `is_literal`).
+    Older engine releases keep their block keys, so that upgrading kvstore does not invalidate the
+    cache. Up to `shared_until`, keys omit the engine's version, as in kvstore 0.3.0. Up to
+    `literal_until`, keys are computed as in kvstore 0.4.0.
     """
 
     adapter: str
@@ -75,9 +75,9 @@ class Releases:
         )
 
     def is_literal(self, version: str) -> bool:
-        """Returns whether this engine version keeps the block keys of kvstore 0.4.0.
+        """Returns whether block keys for this engine version are computed as in kvstore 0.4.0.
 
-        That release hashed all weight files, even unused ones, and did not normalise dtype aliases
+        kvstore 0.4.0 hashed all weight files, even unused ones, and did not normalise dtype aliases
         such as "half".
         """
         return minor_of(version) <= self.literal_until

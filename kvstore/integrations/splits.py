@@ -235,10 +235,10 @@ class SplitMatch(kvstore.GroupMatch):
         return [group for group, of in enumerate(self._families[split]) if of == family]
 
     def _source_of(self, family: int) -> npt.NDArray[np.intp]:
-        """Returns, for each block, which pipeline layout to load it from, or -1 for a miss.
+        """Returns, for each block, the first pipeline-parallel layout under which it is stored, or
+        -1 for a miss.
 
-        Only the layers in `family` are considered, which share a page table and a KV format. If
-        several layouts have the block, the first one wins.
+        `family` selects the layers to check: a set that shares one page table and KV format.
         """
         held = np.array(
             [

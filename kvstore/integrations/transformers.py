@@ -121,7 +121,7 @@ class PrefixCache:
         # Token types change the KV, because GPT-2 adds an embedding for them.
         if arguments.get("token_type_ids") is not None:
             salt += b"token_type_ids"
-        # Salt the keys to avoid the wrong KV that kvstore 0.2.0 stored for models like Qwen-VL.
+        # kvstore 0.2.0 stored wrong KV for models like Qwen-VL, so use different keys for them.
         if _forget_offsets(self._model):
             salt += b"rope_deltas"
         prompt = input_ids[0].tolist()

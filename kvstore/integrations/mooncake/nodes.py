@@ -15,7 +15,7 @@ from kvstore.arguments import resolve_keys, sources
 if TYPE_CHECKING:
     import kvstore
 
-# The absence of an SSD is cached only briefly, because the node could restart with one.
+# A node's "no SSD" answer is cached only briefly, because it could restart with an SSD.
 USAGE_S: Final = 0.25
 
 

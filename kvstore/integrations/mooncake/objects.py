@@ -43,7 +43,7 @@ _END_BYTES: Final = 223
 _DIGEST: Final = re.compile("\0[0-9a-f]{64}\0")
 BATCH_MAX: Final = 65536  # One call to the store takes at most this many blocks.
 # If an object's size is unknown, a get guesses a buffer size up to this limit.
-# Guessing saves round trips, which matter little for objects above 1 MiB.
+# Sizes above 1 MiB are not guessed, since asking costs little compared with the transfer.
 GUESS_BYTES_MAX: Final = 1 << 20
 # After removing objects, the client waits at most this long for the master's index to drop them.
 # The master's index lags because nodes report their changes only every 10 ms.
@@ -119,7 +119,7 @@ class Objects:
         self._pending_removals: set[Key] = set()
         # `_missed` holds the keys already counted as misses, so that none is counted twice.
         self._missed: set[Key] = set()
-        # These objects may have been stored without getting the pin that their put requested.
+        # These objects may be stored but not yet pinned, so a later put retries the pin.
         self._pending_pins: set[Key] = set()
 
     def close(self) -> None:
@@ -182,10 +182,10 @@ class Objects:
         return self._nodes.get(writer) or self._nodes.setdefault(writer, Nodes(writer))
 
     def note_upserted(self, names: list[Key], nodes: Nodes) -> None:
-        """Refreshes the main connection's cache of missing keys after an upsert on another
-        connection.
+        """Looks up keys that were upserted over another connection.
 
-        With a stale cache, the next put would skip its check for an existing value.
+        Otherwise the main connection could still remember the keys as missing, and its next put
+        would skip the check for an existing value.
         """
         if nodes is not self._nodes[self.store]:
             self.store.exists(names)
@@ -284,7 +284,7 @@ class Objects:
         with self._lock:
             ended = self._soft_pins.take_ended(time.monotonic(), bytes_max)
         for first in range(0, len(ended), BATCH_MAX):
-            # Release only this client's soft pins. `Store.unpin` could also release a hard pin.
+            # Avoid `Store.unpin`, which could release a hard pin instead of our soft pin.
             keys, _, _ = self.store._resolve(ended[first : first + BATCH_MAX])
             self.store._native.unpin_own(keys)
 
@@ -300,8 +300,8 @@ class Objects:
     def look_up(self, keys: Sequence[Key]) -> list[int]:
         """Works like `exists`, and also records misses in the hit statistics.
 
-        `get` records the hits, but never sees the misses, because callers check for existence
-        first. Repeated checks of a missing key count as one miss.
+        Misses must be recorded here, because callers never `get` a key that they found missing.
+        Repeated checks of a missing key count as one miss.
         """
         names = names_of(keys)
         held = self._held(names)
@@ -470,7 +470,7 @@ class Objects:
             if left and self.store.touch(list(left)) < len(left):
                 left = {name for name in left if self.store.touch([name])}
             self._remove(names[part])
-            # Wait even for keys that no node held, because a stale index may still list them.
+            # Wait until the master's index drops every key, even keys that were already gone.
             self._until_gone(names[part])
             found = []
             # If a key is listed twice, only its first occurrence returns OK.

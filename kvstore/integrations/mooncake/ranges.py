@@ -58,7 +58,7 @@ class Ranges:
         if len(keys) != len(sizes) or config.fault(len(keys)):
             return [codes.INVALID] * len(keys)
         config = copy.copy(config)
-        # Drop `group_ids`, whose entries would not line up with the keys of a later batch.
+        # Drop the per-key `group_ids`, because the keys may be stored in different batches.
         config.group_ids = None
         found = []
         for key, size, held in zip(keys, sizes, self._objects.exists(keys), strict=True):

@@ -103,5 +103,5 @@ def memory_at(address: int, size: int) -> Any:
     """Returns a memoryview of the caller's host buffer. Raises InvalidArgument."""
     if address <= 0 or size < 0:
         raise InvalidArgument(f"invalid buffer at {address} with {size} bytes")
-    # Slice one huge array type, because ctypes would otherwise cache a new type for every size.
+    # Use one ctypes array type for all sizes, because ctypes caches every type that it creates.
     return memoryview(_ANY_MEMORY.from_address(address)).cast("B")[:size]

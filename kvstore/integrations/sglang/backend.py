@@ -114,7 +114,7 @@ class KvstoreHiCache(HiCacheStorage):
             splits = config.should_split_heads and host_pool_name == PoolName.KV
             split = config.tp_lcm_size // config.tp_size if splits else 1
             self._pools[name] = Pages(name, host_pool, config, split=split)
-        # Use LRU on older nodes, whose adaptive eviction cannot handle several pools per prompt.
+        # Fall back to LRU on older nodes, whose adaptive eviction supports only one KV pool.
         if len(self._pools) > 1:
             self._store._native.evict_by_lru(before_wire=4)
 
@@ -167,11 +167,11 @@ class KvstoreHiCache(HiCacheStorage):
                 )
 
     def _report_save(self, keys: list[str], extra_info: Any, tails: Sequence[Tail] = ()) -> None:
-        """Reports saved pages to the store's adaptive eviction policy.
+        """Reports saved pages to the adaptive eviction policy, which would otherwise never see
+        generated tokens.
 
-        Lookups show the policy only the prompt, so generated pages must be reported here. Sliding
-        windows and recurrent states are reported together with their whole prefix, because SGLang
-        saves them before it saves that prefix.
+        SGLang saves a sliding window or recurrent state before the pages that precede it. The
+        policy may not know those pages yet, so they are included in the report.
         """
         if keys and (chains := self._chains(extra_info)):
             prefix = extra_info.prefix_keys if tails else extra_info.prefix_keys[-1:]
@@ -206,7 +206,7 @@ class KvstoreHiCache(HiCacheStorage):
         pages, keys, indices = self._pools[str(transfer.name)], transfer.keys, transfer.host_indices
         if not (keys and _window(transfer)):
             return self._save(pages, keys, indices, _prefix(extra_info, transfer))
-        # Save a sliding window in reverse, so that the store evicts its oldest page first.
+        # The store evicts from the end of a put, so reverse the window to evict old pages first.
         backwards = indices.reshape(len(keys), -1).flip(0).flatten()
         return self._save(pages, keys[::-1], backwards, ())[::-1]
 
@@ -240,7 +240,7 @@ class KvstoreHiCache(HiCacheStorage):
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         pages = self._pools["kv"]
-        # Report a miss if the model has no data in the "kv" pool, the only pool checked here.
+        # This method checks only the "kv" pool, so report a miss if the model does not use it.
         if not pages.block_bytes:
             return 0
         self._report_lookup(keys, extra_info)
@@ -261,7 +261,7 @@ class KvstoreHiCache(HiCacheStorage):
             return PoolTransferResult(0, {}, [])
         ends = [restorable(*pool) for pool in zip(held, windows, strict=True)]
         # Report 0 for a pool with no hit, or SGLang would fill in another rank's hit length.
-        # A false hit is harmful, since SGLang's `buffer_only` mode would then never save the page.
+        # Avoid false hits, since SGLang's `buffer_only` mode never saves a page reported as stored.
         longest = {
             name: int(np.flatnonzero(each & ends[0]).max(initial=-1)) + 1
             for name, each in zip(names, ends, strict=True)

@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 from kvstore.integrations.sglang.pages import Pages
 
-# A `Tail` pairs a sliding-window or recurrent-state pool with the hashes of a prompt's last pages.
+# A `Tail` is (pool, page hashes) for a prompt's last sliding window or recurrent state.
 Tail: TypeAlias = tuple[Pages, Sequence[str]]
 
 

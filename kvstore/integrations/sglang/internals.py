@@ -70,7 +70,7 @@ def served_weights() -> Weights:
     }
     if not SGLANG.is_literal(sglang_version()):
         values["dtype"] = {"half": "float16", "float": "float32"}.get(model.dtype, model.dtype)
-        # Treat bf16 as "auto". This is safe because block names include the actual KV dtype.
+        # Hash bf16 as "auto" so that both can share KV. Block names still include the real dtype.
         if model.kv_cache_dtype in ("bf16", "bfloat16"):
             values["kv_cache_dtype"] = "auto"
     settings = {f"--{name.replace('_', '-')}": str(value) for name, value in values.items()}
@@ -146,9 +146,9 @@ def _sparse_top_k() -> int:
 def updates() -> int:
     """Returns a counter that increases whenever SGLang updates the weights.
 
-    SGLang does not notify storage backends of updates, so the first call wraps its update methods.
-    In-place updates are counted in the model runner, because SGLang binds the scheduler's methods
-    before they can be wrapped.
+    SGLang does not notify storage backends of updates, so its update methods are wrapped to count
+    calls. For in-place updates the model runner is wrapped, because SGLang already holds references
+    to the scheduler's original methods.
     """
     from sglang.srt.managers.scheduler_components import weight_updater as of_scheduler
     from sglang.srt.model_executor.model_runner_components import weight_updater as of_runner
@@ -189,7 +189,7 @@ def lora_facts() -> list[str]:
     from sglang.srt.lora.lora_manager import LoRAManager
 
     # A backend has no reference to the model runner, so the LoRA managers are found through gc.
-    # SGLang freezes its objects after startup, which hides them from `gc.get_objects`.
+    # Unfreeze SGLang's objects, because `gc.get_objects` does not list frozen ones.
     frozen = gc.get_freeze_count()
     gc.unfreeze()
     managers = [each for each in gc.get_objects() if issubclass(type(each), LoRAManager)]
@@ -279,7 +279,7 @@ def pool_facts(pool: Any, config: Any) -> PoolFacts:
     if isinstance(pool, PageInterleaveHostPool) or hasattr(pool, "placement"):
         raise InvalidArgument("kvstore does not take pages that are interleaved over ranks")
     oldest = is_oldest(sglang_version())
-    # Since SGLang 1.0, MLA pages can differ between ranks, as they may include a draft model's KV.
+    # From SGLang 1.0 on, MLA pages may hold per-rank draft KV, so ask whether ranks are identical.
     replicated = config.is_mla_model if oldest else config.is_rank_replicated
     sharded = isinstance(pool, MHATokenToKVPoolHost | MHATokenToKOnlyPoolHost | MambaPoolHost)
     on_device = getattr(pool, "device_pool", None)

@@ -43,7 +43,7 @@ class Pages:
         self._num_pieces = len(sizes) // split
         self.block_bytes = int(sum(sizes)) // split
         self._by_page = self._view() if pool.layout == "layer_first" and self.block_bytes else None
-        # Context-parallel ranks hold the same MLA latents unless they split layers or tokens.
+        # Context-parallel ranks that hold identical MLA data use the same block names.
         alike = facts.replicated and config.dcp_size == 1 and not facts.splits_layers
         context_shard = None if alike else (config.attn_cp_rank, config.attn_cp_size)
         form = (

@@ -106,7 +106,7 @@ SEPARATING: Final = _names("""
 
 # These arguments play no part in computing KV.
 _INERT: Final = _names(
-    # These arguments control the placement, networking and monitoring of processes.
+    # Process placement, networking and monitoring do not change the KV.
     """
     base_gpu_id custom_sigquit_handler dist_init_addr dist_timeout
     enable_dp_attention_local_control_broadcast enable_p2p_check gated_launch_port
@@ -114,7 +114,7 @@ _INERT: Final = _names(
     node_rank numa_node pre_warm_nccl sleep_on_idle soft_watchdog_timeout use_ray
     watchdog_timeout
     """,
-    # These front-end arguments affect a prompt only through its tokens, which page hashes cover.
+    # Front-end arguments need no hashing, since they only affect tokens, which are hashed anyway.
     """
     admin_api_key allow_auto_truncate api_key asr_max_buffer_seconds asr_max_concurrent_sessions
     batch_notify_size chat_template checkpoint_prepare_on_startup completion_template
@@ -134,7 +134,7 @@ _INERT: Final = _names(
     strip_thinking_cache tokenizer_backend tokenizer_worker_num tool_call_parser tool_server
     trust_request_chat_template warmups
     """,
-    # These arguments control how media are fetched and cached, but do not transform them.
+    # These arguments only control how media are fetched and cached, so the KV is unchanged.
     """
     allow_local_media_files allow_private_media_hosts allowed_local_media_paths
     allowed_media_domains enable_broadcast_mm_inputs_process enable_mm_global_cache
@@ -142,7 +142,7 @@ _INERT: Final = _names(
     media_url_timeout mm_feature_transport mm_global_cache_backend mm_io_worker_num
     mm_preprocess_cache_size_mb mm_processor_worker_num
     """,
-    # These arguments control logging, metrics, checks and the export of computed results.
+    # Logging, metrics, checks and the export of results do not change the KV.
     """
     aux_hidden_state_capture bucket_e2e_request_latency bucket_inter_token_latency
     bucket_time_to_first_token crash_dump_folder debug_tensor_dump_layers
@@ -163,7 +163,7 @@ _INERT: Final = _names(
     tokenizer_metrics_allowed_custom_labels tokenizer_metrics_custom_labels_header trace_modules
     uvicorn_access_log_exclude_prefixes
     """,
-    # These arguments act after the last layer, on logits, pooling or sampling.
+    # These arguments act after the last layer, as in sampling, so they do not change the KV.
     """
     disable_normalize_embedding disable_outlines_disk_cache enable_custom_logit_processor
     enable_dp_lm_head enable_fp32_lm_head enable_tp_lm_head_all_to_all enable_watermark
@@ -174,7 +174,7 @@ _INERT: Final = _names(
     watermark_max_probability watermark_mixing_probability watermark_ngram_len
     watermark_num_candidates watermark_skip_first_ngram_calls
     """,
-    # These arguments control request scheduling and the sizes of the memory pools.
+    # Request scheduling and the sizes of the memory pools do not change the KV.
     """
     _max_running_requests_explicitly_set _swa_full_tokens_ratio_explicitly_set
     abort_on_priority_when_disabled default_priority_value disable_overlap_schedule
@@ -193,7 +193,7 @@ _INERT: Final = _names(
     schedule_low_priority_values_first schedule_policy scheduler_recv_interval
     shortest_prefill_aging_factor swa_full_tokens_ratio swa_prefix_tails uniboost_gamma
     """,
-    # These arguments control which computed pages are cached, where, and how they are copied.
+    # These arguments only control how pages are cached and copied, so the KV is unchanged.
     """
     _radix_eviction_policy_explicitly_set disable_radix_cache enable_flexkv
     enable_hierarchical_cache enable_linker_mla_dedup enable_lmcache enable_session_radix_cache
@@ -205,7 +205,7 @@ _INERT: Final = _names(
     radix_eviction_policy_config unified_cache_external_linker_backend
     unified_cache_external_linker_config
     """,
-    # These arguments control how a request's phases are split across servers or CUDA streams.
+    # Running a request's phases on separate servers or CUDA streams does not change the KV.
     """
     decoupled_spec_bind_endpoint decoupled_spec_connect_endpoints decoupled_spec_rank
     decoupled_spec_role disaggregation_bootstrap_port disaggregation_decode_allocation_policy
@@ -219,7 +219,7 @@ _INERT: Final = _names(
     encoder_bootstrap_port encoder_register_urls encoder_transfer_backend encoder_urls
     num_reserved_decode_tokens optimistic_prefill_attempts pdmux_config_path sm_group_num
     """,
-    # These arguments control how weights are fetched, verified or exported.
+    # The way in which weights are fetched, verified or exported does not change the KV.
     # Weights from another process cannot be hashed, so the "weights" option must name them.
     """
     checkpoint_engine_wait_weights_before_ready delete_ckpt_after_loading download_dir
@@ -238,7 +238,7 @@ _INERT: Final = _names(
 # These arguments influence how KV is computed, but change it by rounding at most.
 # These arguments were classified by reading SGLang's source, and have not been tested.
 _REASONED: Final = _names(
-    # These arguments control where weights and lookup tables are kept until a layer needs them.
+    # These arguments only choose where weights and lookup tables are kept, so the KV is unchanged.
     """
     cpu_offload_gb dense_dwdp_size dwdp_size enable_draft_weights_cpu_backup enable_hi_engram
     enable_memory_saver enable_paged_experts enable_weights_cpu_backup engram_config
@@ -246,13 +246,13 @@ _REASONED: Final = _names(
     paged_experts_enable_disk paged_experts_host_memory_gb paged_experts_num_resident
     ple_offload_backend ple_offload_dir ple_offload_embedding shared_experts_dwdp_size
     """,
-    # These arguments only change how tokens are batched, or split attention into chunks.
+    # Batching tokens differently or chunking attention changes the KV by rounding at most.
     """
     chunked_prefill_size disable_chunked_prefix_cache enable_dynamic_chunking enable_mixed_chunk
     enable_single_batch_overlap enable_two_batch_overlap max_prefill_tokens
     tbo_token_distribution_threshold
     """,
-    # CUDA graphs only replay the model's kernels, and torch.compile only fuses them.
+    # CUDA graphs and torch.compile run the same maths, so they change the KV by rounding at most.
     """
     cuda_graph_backend_decode cuda_graph_backend_prefill cuda_graph_bs_decode
     cuda_graph_bs_prefill cuda_graph_config cuda_graph_max_bs_decode cuda_graph_max_bs_prefill
@@ -262,7 +262,7 @@ _REASONED: Final = _names(
     enable_cudagraph_gc enable_profile_cuda_graph enable_torch_compile
     enable_torch_compile_debug_mode torch_compile_max_bs
     """,
-    # These arguments select the all-reduce implementation, which only reorders a sum.
+    # The all-reduce implementation only reorders a sum, so it changes the KV by rounding at most.
     """
     boundary_reduction disable_aiter_allreduce_fusion_in_decode
     disable_aiter_allreduce_fusion_in_prefill disable_custom_all_reduce
@@ -270,14 +270,14 @@ _REASONED: Final = _names(
     enable_nccl_nvls enable_symm_mem enable_torch_symm_mem
     enforce_disable_flashinfer_allreduce_fusion flashinfer_allreduce_fusion_backend
     """,
-    # These arguments only distribute work among ranks, and block names already identify the shard.
+    # Parallelism arguments need no hashing, because block names already identify each rank's shard.
     """
     cp_strategy dcp_comm_backend dcp_replicate_q_proj disable_attn_tp_gather
     enable_attn_tp_input_scattered enable_cp_decode_attn_tp enable_dense_mlp_attn_tp
     enable_layernorm_sp enable_prefill_cp enable_shared_experts_attn_tp layernorm_sp_min_tokens
     moe_dense_tp_size moe_dp_size shared_experts_tp_size
     """,
-    # These arguments select, fuse or tile kernels, or set the precision of intermediate results.
+    # Kernel choice, fusion, tiling and intermediate precision change the KV by rounding at most.
     """
     bf16_gemm_backend disable_flashinfer_autotune dsa_paged_mqa_logits_backend dsa_topk_backend
     dsa_triton_union enable_amd_monokernel enable_dsa_fused_indexer
@@ -289,19 +289,19 @@ _REASONED: Final = _names(
     triton_attention_split_tile_size
     """,
     # These arguments select the attention kernel.
-    # A kernel may change the page format, but block names already include that format.
+    # Kernels with different page formats never share KV, because block names include the format.
     # For Gemma with images, the attention kernel changes the KV (see `separating_by_model`).
     """
     attention_backend decode_attention_backend device dsa_decode_backend
     prefill_attention_backend
     """,
     # These arguments select the GEMM and MoE kernels for the checkpoint's weights.
-    # Quantised kernels differ slightly in precision, which is tolerated like rounding error.
+    # Servers with different quantised kernels may share KV, since results differ only slightly.
     """
     _moe_runner_backend_explicitly_set enable_megamoe_for_layernorm_sp fp4_gemm_runner_backend
     fp8_gemm_runner_backend fuseep_mode moe_a2a_backend moe_ascend_ops_config moe_runner_backend
     """,
-    # These arguments control expert placement and dispatch, but not which experts are chosen.
+    # Expert placement and dispatch do not change which experts run, so the KV can be shared.
     """
     deepep_config deepep_mode deepep_v2_mode disable_flashinfer_cutlass_moe_fp4_allgather
     disable_shared_experts_fusion elastic_ep_backend elastic_ep_initial_size
@@ -313,14 +313,14 @@ _REASONED: Final = _names(
     """,
     # These arguments set the thread counts for experts that KTransformers runs on the CPU.
     "kt_cpuinfer kt_threadpool_count",
-    # These arguments control at which tokens a recurrent state is saved, and how it is rounded.
+    # The timing and rounding of recurrent-state snapshots do not prevent sharing KV.
     """
     decode_state_free_radix_default disable_mamba_decode_tracking
     enable_mamba_cache_stochastic_rounding hybrid_cache_checkpoints_level
     mamba_cache_philox_rounds mamba_max_states_per_path mamba_radix_cache_strategy
     mamba_track_interval uses_mamba_radix_cache
     """,
-    # ReplaySSM only delays updates of the recurrent state, and computes the same result.
+    # ReplaySSM computes the same recurrent state, only later, so the KV can be shared.
     "enable_linear_replayssm enable_linear_replayssm_spec linear_replayssm_cache_len",
     # These arguments control the LoRA adapter slots, and select the LoRA kernel.
     """
@@ -331,9 +331,9 @@ _REASONED: Final = _names(
     """,
     # These arguments disable parts of a multimodal model, which leaves the KV of text unchanged.
     "disable_multimodal enable_multimodal encoder_only language_model_only language_only",
-    # The tokenizer only affects token ids, except in Engram models (see `separating_by_model`).
+    # The tokenizer needs no hashing, since token ids are hashed. Engram models are an exception.
     "tokenizer_mode tokenizer_path",
-    # `trust_remote_code` only allows custom model code to run, and does not select that code.
+    # `trust_remote_code` only permits the model's own code to run, so it needs no hashing.
     "trust_remote_code",
     # These arguments control how draft tokens are proposed and verified.
     # Drafting does not change the target model's KV, which that model always computes itself.

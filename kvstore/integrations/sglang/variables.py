@@ -11,8 +11,8 @@ from typing import Final
 from kvstore.integrations.releases import variable_names
 
 # Servers must agree on these variables to share KV.
-# Some of these variables fake or perturb results, load other code, or requantise the model.
-# Some of these variables skip attention, or change the page layout or the model's input.
+# Variables that fake results, load other code or requantise the model change the KV.
+# Variables that skip attention or alter the page layout or the model's input change the KV.
 # Deterministic inference is listed because KV from other servers would break its guarantee.
 SEPARATING: Final = variable_names(
     "SGLANG_",
@@ -51,8 +51,8 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# These variables only set paths, addresses, logging, limits, scheduling or equivalent kernels.
-# NVFP4 dispatch does not affect the KV, since it only moves a quantisation step.
+# Paths, addresses, logging, limits, scheduling and equivalent kernels do not change the KV.
+# NVFP4 dispatch does the same quantisation at a different point, so the KV is unchanged.
 NEUTRAL: Final = variable_names(
     "SGLANG_",
     """

@@ -31,7 +31,7 @@ from kvstore.integrations.weights import Identity, identity_of, model_name, sett
 
 _log = logging.getLogger("kvstore.sglang")
 _ADVICE: Final = 'name the weights yourself, by "weights" in the backend\'s extra config'
-# This dict detects a "weights" name that is reused after the weights have been updated.
+# This dict detects when the weights were updated but the "weights" option still has its old value.
 _updates_by_name: dict[str, int] = {}
 
 

@@ -179,7 +179,7 @@ def describe(
     if dealt_among == 1 and internals.is_same_on_all_ranks(spec):
         kind, shards = "latent" if kind == "full" and each.foreign else kind, 1
     elif kind == "latent":
-        # vLLM does not guarantee equal MLA latents on all ranks here, so each rank saves its own.
+        # These MLA latents may differ between ranks, so each rank saves its own copy.
         kind = "full"
     elif kind != "state" and shards > 1 and not internals.context_facts(vllm_config):
         shards //= _copies(spec, layers, replicas)

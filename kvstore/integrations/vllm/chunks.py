@@ -153,8 +153,8 @@ class Chunks:
     ) -> None:
         """Starts a load job.
 
-        A chunk that fails to load becomes a miss in `lookups`. So does a chunk that the request has
-        loaded twice, which stops vLLM from evicting and reloading it forever.
+        A chunk that fails to load is marked as a miss in `lookups`. A chunk is also marked as a
+        miss after its second load, because vLLM could otherwise evict and reload it forever.
         """
         job = self._begin(_Job(number, lookups, names, num_rows=len(rows)))
         keys = self._keys([_salted(lookups.salt, name) for name in names])

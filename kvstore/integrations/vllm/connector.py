@@ -126,7 +126,7 @@ class KvstoreConnector(KVConnectorBase_V1, SupportsHMA):
                 internals.free_unread_pages(self, table, request)
                 tables = internals.page_tables(self, request)
             load = self._scheduler.allocated(request, tables, num_external_tokens)
-            # Remove the pages from vLLM's prefix cache, because the load may still fail.
+            # The load may still fail, so keep other requests from hitting these pages in vLLM.
             if self._sync:
                 first = min(span.first for span in load.all_spans())
                 internals.uncache_pages(self, set(tables[0][first:]))

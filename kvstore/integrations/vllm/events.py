@@ -33,7 +33,7 @@ _MEDIA: Final = {DRAM: MEDIUM_CPU, SSD: MEDIUM_STORAGE}
 _LOCAL: Final = "LOCAL"
 _POLL_S: Final = 0.1
 _BUSY_S: Final = 1.0  # An idle engine keeps stepping for at most this long to publish events.
-# `_Run` objects are kept small, because one tracked block keeps its whole `_Run` in memory.
+# Limit the blocks per `_Run`, because it stays in memory until its last block is dropped.
 _RUN_BLOCKS: Final = 32
 
 
@@ -219,7 +219,7 @@ class HostEvents(SaveEvents):
     def take(self) -> list[Any]:
         with self._lock:
             ready, self._ready = self._ready, []
-        # Wake the polling thread, which stops creating events until the queue has been emptied.
+        # The polling thread pauses while events are queued, so wake it now that they are taken.
         if ready:
             self._busy_until = time.monotonic() + _BUSY_S
             self._add([])
@@ -228,7 +228,8 @@ class HostEvents(SaveEvents):
     def busy(self) -> bool:
         """Returns whether the engine should keep stepping in order to publish more events.
 
-        New events never wake an idle engine, because it may be about to enter sleep mode.
+        Once the engine is idle, new events wait for its next step. Stepping just for them would be
+        unsafe, because the engine may be entering sleep mode.
         """
         with self._lock:
             more = bool(self._ready) or self._done < self._asked
@@ -290,7 +291,7 @@ class HostEvents(SaveEvents):
         events = [] if self._ready else list(_events_of(blocks.take_changes()))
         with self._lock:
             self._ready += [] if self._cleared else events
-            # A poll that `take()` has requested in the meantime stays pending.
+            # Mark only earlier poll requests as done, so that newer ones get another poll.
             self._done = asked
 
 

@@ -40,7 +40,7 @@ class Rules:
         self._config, self._caches = vllm_config, kv_cache_config
         groups = kv_cache_config.kv_cache_groups
         self.table_tokens = [internals.block_tokens(vllm_config, group) for group in groups]
-        # `unit` is the smallest token count that is a whole number of blocks in every KV group.
+        # `unit` is the least common multiple of the KV groups' block sizes, in tokens.
         self.unit = math.lcm(*self.table_tokens)
         self.step = (tails and internals.hit_tokens(kv_cache_config)) or self.unit
         self.is_plain = is_plain_attention(kv_cache_config)
@@ -55,7 +55,7 @@ class Rules:
             for i, group in enumerate(groups)
             if any(layer.foreign for layer in internals.named_layers(group).values())
         }
-        # With some layer types, decode and prefill compute different KV for the same tokens.
+        # Generated tokens are not always reusable, as decode and prefill may compute different KV.
         # For unknown layer types, save generated tokens only if vLLM itself would cache them.
         self.saves_answers = not self._foreign or vllm_config.cache_config.enable_prefix_caching
 
@@ -64,8 +64,8 @@ class Rules:
     ) -> list[int]:
         """Returns the page of each block in `blocks`, or 0 for a block that should not be saved.
 
-        For sliding-window layers of an unknown type, a block is saved only if vLLM's own prefix
-        cache would keep it. Otherwise DeepSeek-V4 would need several times as much space.
+        Saving every sliding window would take several times as much space with DeepSeek-V4. Layer
+        types that kvstore does not know therefore save only the windows that vLLM itself caches.
         """
         pages = pages[blocks.start : blocks.stop]
         if table not in self._foreign or group.kind != "window":
@@ -121,10 +121,10 @@ def with_tail(keys: kvstore.Keys, tail: kvstore.Keys, length: int) -> kvstore.Ke
 
 
 def match_tails(store: kvstore.Store, tails: kvstore.Keys, unit: int) -> kvstore.PendingMatch:
-    """Starts looking up the partial blocks at which a hit could end.
+    """Starts looking up partial blocks, so that a hit can end inside a block.
 
-    Each key is repeated to fill `unit` tokens, because a lookup must cover whole blocks in every KV
-    group. If there are too many keys for one batch, the earliest are dropped.
+    The store only looks up multiples of `unit` tokens, so each key is repeated as padding. If there
+    are too many keys for one batch, the earliest are dropped.
     """
     repeats = unit // store.spec.block_tokens
     last = tails.array[-(_core.BATCH_BLOCKS_MAX // repeats) :]
@@ -145,7 +145,7 @@ class Hits:
         num_tails: int,
     ) -> None:
         self._rules, self._groups, self.blocks = rules, groups, blocks
-        # `_tails[group][i]` is nonzero if the partial block that ends at i * step is stored.
+        # `_tails[group][i]` is nonzero if the store has a partial block ending at token i * step.
         # A nonzero value in `_tails` is the tensor-parallel size at which the block was saved.
         self._tails = []
         for number, (table, group) in enumerate(groups):

@@ -197,13 +197,13 @@ def runner_v2(vllm_config: Any) -> bool:
 def promised_depth(vllm_config: Any) -> int:
     """Returns the maximum number of steps that vLLM can have queued on the GPU.
 
-    Returns 0 if vLLM may reallocate a page while a queued step is still writing to it. A result of
-    0 makes every load wait for all queued steps (see queued_steps.py).
+    The special value 0 means that any queued step might overwrite a load's pages, so every load
+    must wait for the whole queue (see queued_steps.py).
     """
     if not _since(36):
         return 0
-    # With pipeline parallelism, vLLM may write a recurrent state after its request has ended.
-    # With ReplaySSM, vLLM writes recurrent states after the step ends (in `postprocess_sampled`).
+    # Return 0 with pipeline parallelism, as vLLM may write a finished request's recurrent state.
+    # Return 0 with ReplaySSM, as vLLM writes recurrent states after the step has ended.
     stages = vllm_config.parallel_config.pipeline_parallel_size
     if stages > 1 or vllm_config.cache_config.use_replayssm:
         return 0
@@ -274,10 +274,10 @@ def draft_keeps_kv(vllm_config: Any) -> bool:
 
 
 def draft_looks_ahead(vllm_config: Any) -> bool:
-    """Returns whether a hit is usable only if the next block is also cached.
+    """Returns whether the last block of a hit must be dropped.
 
-    vLLM before 0.35 has this rule for EAGLE, whose KV depends on the next token. The connector
-    follows it so that its hits end where vLLM keeps recurrent states and sliding windows.
+    vLLM before 0.35 drops it for EAGLE, whose KV depends on the next token. The connector must do
+    the same, because vLLM keeps recurrent states and sliding windows for the shortened hit.
     """
     speculation = vllm_config.speculative_config
     return speculation is not None and not _since(35) and bool(speculation.use_eagle_block_drop())
@@ -474,7 +474,7 @@ def head_replicas() -> dict[tuple[str, int], int]:
     modules are found through the garbage collector.
     """
     module = _name("torch.nn", "Module")
-    # On CUDA, vLLM freezes its objects, which hides them from `gc.get_objects`.
+    # Unfreeze vLLM's objects, because `gc.get_objects` does not list frozen ones.
     frozen = gc.get_freeze_count()
     gc.unfreeze()
     modules = [vars(each) for each in gc.get_objects() if issubclass(type(each), module)]
@@ -533,18 +533,17 @@ def hit_tokens(kv_cache_config: Any) -> int | None:
     """Returns the granularity of vLLM's hits in tokens, or None if hits must be whole blocks."""
     groups = kv_cache_config.kv_cache_groups
     if not _since(36) or any(group.prefix_replay_tokens for group in groups):
-        # vLLM allows only whole-block hits for models that replay the last tokens of a prefix.
+        # Hits must be whole blocks before vLLM 0.36, or if the model recomputes a hit's end.
         return None
     tokens: int | None = kv_cache_config.cache_hit_alignment_tokens
     return tokens
 
 
 def retention(kv_cache_config: Any, request: Any, lookahead: int) -> tuple[int | None, list[int]]:
-    """Returns the token positions at which vLLM's prefix cache keeps a sliding window.
+    """Returns (interval, positions), which say where vLLM caches a prompt's sliding windows.
 
-    The result is (interval, extra positions). vLLM keeps a window every `interval` tokens and at
-    each extra position. The interval is None if all windows are kept, and 0 if periodic retention
-    is off.
+    vLLM caches a window every `interval` tokens, and at each listed position. An interval of None
+    means everywhere, and 0 means only at the listed positions.
     """
     ends = _name("vllm.v1.core.kv_cache_coordinator", "replay_boundaries")
     boundaries = [*ends(request.num_prompt_tokens, lookahead), request.shared_prefix_boundary]

@@ -207,9 +207,9 @@ class RequestKeys:
     def end(self, request: Any) -> int | None:
         """Returns the position of the first token that cannot be cached, or None if all can.
 
-        Caching stops at the first media item in two cases. Either vLLM has no content hash for
-        media, or LoRA applies to the encoder, whose cache may hold outputs from an older version of
-        the adapter.
+        Caching stops at the first media item if vLLM does not hash media content. It also stops
+        there if LoRA applies to the encoder, because vLLM may reuse encoder outputs from an older
+        version of the adapter.
         """
         uncovered = self._media_counted or (self._lora_changes_media and request.lora_request)
         if uncovered and request.mm_features:

@@ -41,7 +41,7 @@ from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")  # vLLM only shows the output of loggers under "vllm".
 # The scheduler waits at most this many steps for the workers to report their KV groups.
-# The workers' reports normally take only one step per pipeline stage.
+# The step limit is generous, since reports normally take one step per pipeline stage.
 _DESCRIBE_STEPS_MAX: Final = 1000
 
 
@@ -63,7 +63,7 @@ class Link:
         self._weights = weights_of(vllm_config, options.weights, options.draft)
         self._memory = memory = self._private_memory(kv_cache_config)
         self._node = PrivateNode(memory) if memory else None
-        # Querying the store's size now reveals a bad address or auth token during engine startup.
+        # Contact the store at startup, so that a bad address or auth token is noticed early.
         self._store_bytes = (
             memory.dram_bytes + memory.ssd_bytes * len(memory.ssd_folders)
             if memory
@@ -206,7 +206,7 @@ class Link:
             of_all += block_bytes / group.block_tokens
             if group.kind != "state":
                 of_attention += block_bytes / group.block_tokens
-        # KV groups share one pool of pages, so estimate its size from the largest group's page.
+        # All KV groups share vLLM's pages, so assume that every page has the largest group's size.
         # Recurrent states are left out, because their per-rank copies would inflate the estimate.
         tables = {table for table, group in self.groups if group.kind != "state"} or of_tables
         page_bytes = max(of_tables[table] for table in tables)
@@ -215,7 +215,7 @@ class Link:
     def _warn_of_sizes(self, capacities: Capacities) -> None:
         if small := capacities.warning(private=self._node is not None):
             _log.warning("%s", small)
-        # Detect data parallelism by the replica index, since dense models hide the replica count.
+        # Check the data-parallel index, because vLLM hides the data-parallel size of dense models.
         if self._node is not None and self._config.parallel_config.data_parallel_index:
             _log.warning(
                 "each data-parallel replica has a private node, so none hits what another has "

@@ -36,7 +36,7 @@ from kvstore.integrations.vllm.plan import LoraName, LoraPlan, LoraReport, Move,
 
 _log = init_logger("vllm.kvstore")
 _FOLDERS_MAX: Final = 4096
-# File timestamps are coarse, so they are trusted only after staying unchanged for this long.
+# Two quick writes can get the same timestamp, so trust one only after it is stable for this long.
 _SETTLED_NS: Final = 2_000_000_000
 # These fields of vLLM's LoRAConfig determine which parts of the model an adapter changes.
 _SETTINGS: Final = (
@@ -79,7 +79,7 @@ class Digests:
         files, began_ns = _files_of(request), time.monotonic_ns()
         adapter = plain(manager, request)
         pieces = list(_pieces_of(adapter, manager.lora_config))
-        # Reuse the last SHA-256 if a fast checksum is unchanged, since vLLM may reload every step.
+        # vLLM may reload an adapter every step, so skip SHA-256 if a fast checksum is unchanged.
         checksum = _hash(xxhash.xxh3_128(), pieces)
         known = self._folders.pop(request.lora_path, None)
         same = known is not None and known.checksum == checksum
@@ -152,7 +152,7 @@ class _Seen:
     """The current version of one LoRA adapter, and the requests that use it."""
 
     load: Load
-    # `tickets` maps each request number to the adapter load from which it got its digest.
+    # `tickets` records, for each request, which load of the adapter was hashed for it.
     tickets: dict[int, int] = field(default_factory=dict)
 
 
@@ -204,7 +204,7 @@ class WorkerAdapters:
         self._report.digests.append(
             (ticket, (stages.rank_in_group, get_tp_group().rank_in_group), load.digest)
         )
-        # Do not save if the adapter is not loaded yet, as pipeline stages may load different files.
+        # Disable saves, since each pipeline stage could still load a different adapter version.
         if stages.world_size > 1 and not load.number:
             self._report.read_only.append(ticket)
 
@@ -250,10 +250,10 @@ class WorkerAdapters:
             self._observe(name, _load_of(self._resident(lora_id)))
 
     def _observe(self, name: LoraName, load: Load) -> _Seen:
-        """Records a LoRA adapter's digest. If it has changed, stops caching for the adapter's
-        requests.
+        """Records a LoRA adapter's digest, and disables caching for its requests if the digest has
+        changed.
 
-        Even waiting requests are affected, because they could pick up the new version's KV from
+        That includes waiting requests, because they could mix adapter versions through a hit in
         vLLM's prefix cache.
         """
         seen = self._seen.setdefault(name, _Seen(load))

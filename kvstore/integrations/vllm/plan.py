@@ -102,7 +102,7 @@ class Plan(KVConnectorMetadata):
 
     describe: bool = False  # If true, the workers must report their KV groups to the scheduler.
     setup: Setup | None = None
-    # If true, the worker may block briefly, since no computation is waiting for this step.
+    # If true, the engine has nothing to compute, so the worker may wait briefly for a load.
     idle: bool = False
     # These pages are about to be overwritten, so transfers that use them must finish first.
     fresh: list[int] = field(default_factory=list)

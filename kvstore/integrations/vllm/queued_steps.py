@@ -35,8 +35,8 @@ class QueuedSteps:
     def add(self, prepared: Collection[int] | None, *, computes: bool) -> None:
         """Records a step and the pages that it initialises.
 
-        A step with no tokens is merged into the next step, because vLLM moves on without waiting
-        for its page writes.
+        vLLM does not wait for a step that computes no tokens, so its writes may still be pending
+        during the next step. The two steps are therefore tracked as one.
         """
         if self._last_computes:
             self._prepared.append(set())

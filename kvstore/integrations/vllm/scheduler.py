@@ -79,7 +79,7 @@ class _Tracked:
     asked_s: float = 0.0
     asked_at: int = 0  # `asked_at` is the request's preemption count when its match began.
     loaded_at: int = -1  # `loaded_at` is the request's preemption count when its last load began.
-    # If true, a stale prefix match is being repeated. The flag prevents endless retries.
+    # This flag is set while an expired lookup is repeated, so that it is not repeated forever.
     renewed: bool = False
     local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
     loaded: int = 0  # `loaded` is the token position at which the last load ended.
@@ -114,7 +114,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # `_lookahead` is the number of extra blocks (0 or 1) that a draft model needs after a hit.
+        # `_lookahead` is 1 if the draft model requires dropping a hit's last block, and else 0.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -224,7 +224,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # If vLLM asks again after a load, and there was no preemption, the load must have failed.
+        # vLLM repeats a lookup after a load only if the load failed or the request was preempted.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -376,7 +376,7 @@ class Scheduler:
             )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
-        # Compare the lookup's start time, so that one final lookup runs after the deadline.
+        # Give up only if the lookup began after the deadline, so that late blocks are found.
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
@@ -397,8 +397,8 @@ class Scheduler:
     def _hit_most(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens.
 
-        The prompt's last token is always computed. With a draft model that looks one block ahead, a
-        whole block is computed.
+        The hit excludes the last token, which vLLM must compute. If the draft model needs
+        lookahead, the hit excludes a whole block instead.
         """
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
@@ -469,7 +469,7 @@ class Scheduler:
         The request's saves continue, because the workers wait for them before a page is reused.
         """
         tracked = self._tracked.pop(request.request_id, None)
-        # A finished request's pages are saved only if no other connector could overwrite them.
+        # Skip the final save if there is another connector, which could overwrite the pages.
         if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
@@ -493,10 +493,10 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the end position of a finished request's final save, or 0 if none is needed.
+        """Returns the token position up to which a finished request must still be saved, or 0.
 
-        A final save stores the recurrent state at the last block boundary. It also stores the last
-        full block, if that block's tokens were not known in time to hash it.
+        Two things may be unsaved: the last recurrent state, and a last block whose tokens were
+        sampled too late to be hashed.
         """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
@@ -586,7 +586,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # The final save still works, since workers keep the LoRA digest until the next step.
+            # Releasing the adapter is safe, since workers keep its digest until the next step.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -658,7 +658,7 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # If vLLM's own cache hit is longer than the store's, save that hit's recurrent state.
+            # The store lacks this prefix from vLLM's own cache, so save its recurrent state.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
@@ -721,8 +721,8 @@ class Scheduler:
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
         """Returns whether to save the recurrent state at position `tokens`.
 
-        A state is saved only if it is final and lies at a valid hit length. The `keyed` argument is
-        the number of tokens that have block keys.
+        A state is useful only where a later hit can end, and must not include unverified draft
+        tokens. The `keyed` argument is the number of tokens that have block keys.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
@@ -775,7 +775,7 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # If there is another connector such as NIXL, hand over KV only when the router asks.
+        # Leave the prefill-to-decode transfer to other connectors unless the router picks kvstore.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 

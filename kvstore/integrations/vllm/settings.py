@@ -43,12 +43,12 @@ SETTINGS: Final = {
         tested="compilation_config kv_transfer_config optimization_level performance_mode "
         "scheduler_config",
         reasoned=(
-            # These settings select equivalent kernels, and how a recurrent state is rounded.
+            # These kernel and recurrent-state settings change the KV by rounding at most.
             # The MoE kernels that do change the KV are in `_QUANTISING_MOE_BACKENDS`.
             "additional_config kernel_config mamba_config "
-            # These settings control where weights are kept, and how updates overwrite them.
+            # These settings only affect how weights are kept and updated, so the KV is unchanged.
             "device_config engram_config offload_config weight_transfer_config "
-            # Auxiliary outputs only export values that the model computes anyway.
+            # Auxiliary outputs only export existing values, so they do not change the KV.
             "aux_output_config"
         ),
     ),
@@ -67,7 +67,7 @@ SETTINGS: Final = {
         # keys.py hashes `max_model_len` and `generation_config` when they affect the model's KV.
         tested="convert enable_prompt_embeds generation_config max_model_len "
         "override_generation_config pooler_config runner seed",
-        # CUDA graphs replay the same kernels, and cascade attention only splits a softmax in two.
+        # CUDA graphs and cascade attention change the KV by rounding at most.
         reasoned="disable_cascade_attn enforce_eager",
     ),
     "CacheConfig": Settings(
@@ -92,19 +92,19 @@ SETTINGS: Final = {
         keyed="hisparse_config indexer_kv_dtype",
         inert="",
         reasoned=(
-            # These settings select an attention kernel, and blocks.py handles its page layout.
+            # The attention kernel is not hashed here, since blocks.py accounts for its page layout.
             "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
             "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
             "trtllm_ragged_backend use_trtllm_attention "
-            # These settings only split a computation into tiles or among ranks.
+            # Splitting work into tiles or among ranks changes the KV by rounding at most.
             "flash_attn_max_num_splits_for_cuda_graph flex_attn_block_m flex_attn_block_n "
             "flex_attn_kv_block_size flex_attn_q_block_size indexer_decode_cp "
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # These settings cause only small precision differences, like those between GPU types.
+            # These settings change precision only as much as another GPU would, so KV is shared.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # Quantising queries is tolerated, because other backends do it too with quantised KV.
+            # Query quantisation does not prevent sharing KV, since some backends do it anyway.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",
@@ -114,7 +114,7 @@ SETTINGS: Final = {
         "lora_dtype target_modules",
         inert="default_mm_loras max_cpu_loras max_lora_cls_labels",
         tested="max_lora_rank max_loras",
-        # These settings size the experts' LoRA buffers, or split a matmul among ranks or kernels.
+        # LoRA buffer sizes and the splitting of matmuls change the KV by rounding at most.
         reasoned="fully_sharded_loras max_expert_lora_rank specialize_active_lora "
         "split_k_reduction",
         separating="enable_embedding_modules",
@@ -129,7 +129,7 @@ SETTINGS: Final = {
         "mm_tensor_ipc skip_mm_profiling",
         tested="language_model_only limit_per_prompt",
         reasoned=(
-            # These settings pick the encoder's kernel, sharding and normalisation device.
+            # These settings only pick how and where the encoder runs, so the KV can be shared.
             "mm_device_do_normalize mm_encoder_attn_backend mm_encoder_tp_mode "
             # This flag is harmless, because an encoder-only engine has no KV.
             "mm_encoder_only"

@@ -97,7 +97,7 @@ class KvstoreTier(_Base):
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # Use LRU, because adaptive eviction would evict a prompt's KV groups separately.
+        # A hit needs all KV groups, so use LRU: adaptive eviction would evict them separately.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -192,7 +192,7 @@ class KvstoreTier(_Base):
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # Discard a preempted request's lookup results, because it may have saved more chunks.
+        # Look a preempted request up again, because it may have saved chunks since its lookup.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -213,7 +213,7 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            # vLLM has already copied this request's stale KV into its CPU tier.
+            # Stop trusting vLLM's CPU tier, because it already holds this request's stale KV.
             self._distrust_caches()
             self._warnings.say("outdated", self._why_outdated())
         # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.

@@ -111,6 +111,6 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
         *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
         internals.environment("VLLM_PP_LAYER_PARTITION"),
         media_settings(vllm_config),
-        # Different hash settings prevent sharing, so make that visible in the logged namespace.
+        # Engines with different hash settings cannot share KV, so give them different namespaces.
         *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),
     ]

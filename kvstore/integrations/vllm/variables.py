@@ -21,7 +21,7 @@ KEYED: Final = variable_names(
 )
 
 # Engines must agree on these variables to share KV.
-# These variables change expert routing, quantisation, the page layout or a draft model's input.
+# Expert routing, quantisation, page layout and draft model inputs all change the stored KV.
 # BATCH_INVARIANT is listed because KV from other engines would break its guarantee.
 SEPARATING: Final = variable_names(
     "VLLM_",
@@ -36,11 +36,11 @@ SEPARATING: Final = variable_names(
     """,
 )
 
-# These variables can affect the KV, but the values listed here only select a kernel.
+# With the values listed here, these variables only select a kernel, so the KV can be shared.
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
-# These variables only set build options, paths, addresses, logging, limits or equivalent kernels.
-# NVFP4 dispatch does not affect the KV, since it only moves a quantisation step.
+# Build options, paths, addresses, logging, limits and equivalent kernels do not change the KV.
+# NVFP4 dispatch does the same quantisation at a different point, so the KV is unchanged.
 NEUTRAL: Final = variable_names(
     "VLLM_",
     """

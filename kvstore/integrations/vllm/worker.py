@@ -52,8 +52,8 @@ class Worker:
     def __init__(self, vllm_config: Any, kv_cache_config: Any, options: Options) -> None:
         self._config, self._options = vllm_config, options
         if current_platform.is_cpu():
-            # vLLM's CPU attention uses AMX without requesting permission from Linux.
-            # Enable AMX now, or attention could crash with SIGILL when a cache hit skips prefill.
+            # Ask Linux to enable AMX, because vLLM's CPU attention uses it without asking.
+            # Without this call, attention could crash with SIGILL when a cache hit skips prefill.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
         # List the layers now, because vLLM later adds KV-sharing layers that have no KV to save.
@@ -80,7 +80,7 @@ class Worker:
         self._failed_pages: set[int] = set()
         # The KV that this step computes for these requests may be wrong, so it is not saved.
         self._spoiled: set[str] = set()
-        # `_handled` is the exception active at the step's start, so `save` can detect a new one.
+        # Remember any exception from before the step, so `save` does not blame the forward pass.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
