@@ -61,7 +61,7 @@ def given_address(connect: str | None, other: str | None) -> str | None:
             f"two addresses are given, {show(other)} and --connect {show(connect)}; give one"
         )
     given = other if connect is None else connect
-    # Reject an empty address, or an unset shell variable would select the default cluster.
+    # An empty address is rejected, because it may come from an unset shell variable.
     if given is not None and not given.strip():
         raise InvalidArgument("the address is empty; give HOST:PORT, or leave it out")
     return given

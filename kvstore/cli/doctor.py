@@ -53,7 +53,7 @@ SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=BLOCK_BYTES)
 PROBE_BYTES: Final = 4096
 PROBE_SPEC: Final = kvstore.BlockSpec(DOCTOR_MODEL, block_bytes=PROBE_BYTES)
 MEMBER_TIMEOUT_S: Final = 5.0
-# The doctor and the Prometheus alert both warn above this many SSD drive writes per day.
+# The doctor and Prometheus warn if an SSD's drive writes per day (DWPD) exceed this limit.
 DRIVE_WRITES_MAX: Final = 3
 MEMBERS_AT_ONCE: Final = 32
 GPU_REPORT: Final = Path("kvstore-gpu-report.json")

@@ -107,7 +107,7 @@ class _Steps:
     ) -> None:
         self._folder, self._ranks, self._progress = folder, ranks, progress
         self._planned_bytes, self.name, self.advice = planned_bytes, "", ""
-        # Leave memory for the ranks' buffers, and for an earlier test's pool that is not yet freed.
+        # Use at most 1/6 of the available RAM, as rank buffers and earlier tests also hold memory.
         self._pool_bytes = min(
             planned_bytes, _POOL_BYTES_MAX, _core.host_memory()["available"] // 6
         )
@@ -182,7 +182,7 @@ class _Steps:
         sample = size_text(int(min(cost["pinned_bytes"] for cost in costs)))
         yield Finding(self.name, "ok", f"each GPU has pinned {sample}, which is scaled to {size}")
         seconds = [cost["seconds"] * planned / cost["pinned_bytes"] for cost in costs]
-        # The time limit is at least one second, because the measured time includes connecting.
+        # Allow at least one second for pinning, because the timing includes connection setup.
         most_s = max(1.0, _PIN_S_PER_GIB_MAX * planned / _GIB)
         yield at_most(f"time to pin {size}", seconds, most_s, "s", _PIN_ADVICE)
         mib = [cost["gpu_bytes"] * planned / cost["pinned_bytes"] / _MIB for cost in costs]

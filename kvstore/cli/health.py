@@ -114,9 +114,8 @@ def _own_problems(answer: _Answer) -> list[Problem]:
 def _with_unanswered(problems: list[Problem], errors: Mapping[str, KvstoreError]) -> list[Problem]:
     """Adds a health problem for each master that this command could not reach.
 
-    The cluster may have reported the same masters already, under their etcd names. To avoid
-    duplicates, nothing is added unless this command found more unreachable masters than the cluster
-    did.
+    If the cluster already reports at least as many unreachable masters, nothing is added. They are
+    probably the same masters under their etcd names, and would appear twice.
     """
     silent = [each for each in problems if each.cause == "master_silent"]
     if len(errors) <= len(silent):

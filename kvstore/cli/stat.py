@@ -97,7 +97,7 @@ def _look(address: str, token: bytes) -> _Look:
         ) from None
     try:
         demand = demand_at(health.servers, token)
-    except NodeRefused:  # Servers older than 0.3 have no hit statistics.
+    except NodeRefused:  # Servers before 0.3 lack hit statistics, so they refuse.
         demand = None
     tenants = call(health.servers, token, {"do": "list"})["tenants"] if health.masters else []
     return _Look(health, demand, tenants)
@@ -211,8 +211,8 @@ def _totals(nodes: list[dict[str, Any]], sums: dict[str, int]) -> Iterator[str]:
 def _age_text(node: dict[str, Any]) -> str:
     """Formats how long a node keeps an unused block before evicting it.
 
-    Returns "has room" if more than 5% of the node's pool is free. Less free space counts as full,
-    because eviction itself frees a little.
+    Returns "has room" if the node is not full. A node with at most 5% free counts as full, because
+    eviction always keeps a little space free.
     """
     if node["eviction_age_s"] is None or node["suspect"] or node["absent"] or node["restarting"]:
         return ""

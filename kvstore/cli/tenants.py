@@ -25,7 +25,7 @@ from kvstore.tokens import check_tenant, tenant_token
 ASK_S: Final = 3
 CHANGE_S: Final = 15
 ID_SHOWN: Final = 12
-# A smaller quota without a unit is rejected, because a user who types "200" hardly means bytes.
+# A plain number below this limit is rejected as a quota, because the user probably forgot the unit.
 BARE_BYTES_MIN: Final = 4096
 TenantName = Annotated[str, typer.Argument(metavar="TENANT", help="As in BlockSpec(tenant=...).")]
 
@@ -306,10 +306,10 @@ def clear(
 
 
 def _unheard(master: str, secret: bytes) -> list[str]:
-    """Returns the nodes that have not reported to the master since the master started.
+    """Returns the nodes that have not reported to the master since it started, so that their
+    namespaces are unknown.
 
-    The master does not know which namespaces these nodes hold. The list is empty if the master is
-    older than release 0.5.
+    Masters before release 0.5 do not support this query, so the list is empty for them.
     """
     try:
         return list(call(master, secret, {"do": "unheard"})["nodes"])

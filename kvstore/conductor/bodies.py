@@ -136,11 +136,11 @@ def object_of(answer: bytes) -> Body:
 
 
 def why_useless(params: Body | None, readable: Sequence[bytes]) -> str:
-    """Returns the reason why the decode engine cannot load the prefill engine's KV, or else "".
+    """Returns why the decode engine cannot load the prefill engine's KV, or "" if nothing is wrong.
 
-    `params` is the prefill response's `kv_transfer_params`. The `readable` argument lists the
-    namespaces that the decode engine can load from. It is an empty list if they are unknown, and it
-    starts with b"" if that engine shares no blocks.
+    `params` is the prefill response's `kv_transfer_params`. The `readable` list has the decode
+    engine's namespaces, if they are known. A first entry of b"" means that the engine shares no
+    blocks.
     """
     if params is None:
         return "does it have the kvstore connector?"

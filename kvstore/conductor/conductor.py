@@ -36,7 +36,7 @@ from kvstore.errors import InvalidArgument
 
 CHUNK_TOKENS: Final = 8_192  # A pipelined prefill splits its prompt into chunks of this size.
 DECODE_S: Final = 100.0  # The load forecast assumes this decode duration by default.
-# This pseudo instance number stands for the store, when a cached prefix is copied from there.
+# A route uses this value as its `source` when the cached prefix comes from the store.
 STORE: Final = -1
 
 
@@ -53,8 +53,8 @@ class ConductorOptions:
     cost: CostModel = A800_LLAMA_70B_SERVED
     block_tokens: int = 512
     group_size: int = 1  # A prefill is pipelined over this many instances.
-    seed: int = 0  # Only the random router uses the seed.
-    # A prompt with fewer uncached tokens than this is prefilled on its decode instance.
+    seed: int = 0  # The seed affects only the "random" routing policy.
+    # A prefill of fewer tokens than this is cheap, so it runs on the decode instance.
     local_tokens: int = 0
     # Evictions are not always reported, so the prefix index needs a size limit. 0 means no limit.
     remembered_blocks: int = 0
@@ -90,7 +90,7 @@ class Outlook:
     cost: CostModel
     # `others` counts, for each instance, the running requests that bypassed the conductor.
     others: Mapping[int, int] = field(default_factory=dict)
-    # `held` maps each instance to the prefix length, in blocks, cached on its local store node.
+    # `held` gives the number of prefix blocks that each instance's local store node has.
     held: Mapping[int, int] = field(default_factory=dict)
     stored: int = 0  # `stored` is the longest prefix, in blocks, that any store node holds.
     # This is the predicted time from the end of the prefill to the decode instance's first token.
@@ -132,7 +132,7 @@ class Conductor:
         self._rng = random.Random(options.seed)
         self._busy_until_s = [0.0] * options.prefill_instances
         self._sending_until_s = [0.0] * options.prefill_instances
-        # `_coming` counts each decode instance's requests, including those still in prefill.
+        # `_coming` counts the requests assigned to each decode instance, even if still in prefill.
         self._coming = [0] * options.decode_instances
         self._decoding = [0] * options.decode_instances
         # `_contexts` sums the prompt tokens of the requests that each instance is decoding.
@@ -240,8 +240,8 @@ class Conductor:
         )
 
     def _near(self, tokens: int, remembered: Sequence[int], view: Outlook) -> list[int]:
-        """Returns the decode instances on which fewer than `local_tokens` of the prompt are
-        uncached. Such a short prefill does not need a prefill instance.
+        """Returns the decode instances that can cheaply prefill this prompt themselves, because
+        they would compute fewer than `local_tokens` tokens.
         """
         if not self.options.local_tokens:
             return []
@@ -263,7 +263,7 @@ class Conductor:
         ]
         if router == "kvcache_centric" and view.stored > max(own.values()):
             places.append(STORE)
-            # Add the store as a copy source. Its infinite queue time means it is never routed to.
+            # The store can supply KV but cannot prefill, so it gets an infinite queue time.
             candidates.append(Candidate(math.inf, view.stored))
 
         def named(found: Route) -> Route:

@@ -55,7 +55,7 @@ class ParsedPrompt:
     base_model: str
     # `tokens` has the prompt's token ids, then placeholders for any part that was not tokenised.
     tokens: npt.NDArray[np.uint32]
-    # This many entries of `tokens` are placeholders for images, audio and other media.
+    # `media_tokens` is the estimated number of prompt tokens for images, audio and other media.
     media_tokens: int
     # These keys identify the prompt's blocks in the scheduler's prefix index.
     keys: Sequence[bytes]
@@ -77,7 +77,7 @@ class RequestContext:
     engines: Sequence[Engine]
     # This callback returns an up-to-date `engines` list before a failover.
     find_engines: Callable[[], Awaitable[Sequence[Engine]]]
-    # If the engine goes to sleep, retry on another that serves this model. None disables the retry.
+    # This model name is used to find another engine if the chosen one sleeps. None means no retry.
     recall_for: str | None
     on_first_bytes: Callable[[Engine, bytes], None]
     attempts: int = 0

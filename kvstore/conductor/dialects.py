@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvstore.conductor.media import Medium, pieces_of, text_of
 
 Body = dict[str, Any]
-# vLLM strips this billing header from system prompts, because it changes with every request.
+# This billing header changes with every request, so vLLM removes it from the system prompt.
 _BILLING: Final = "x-anthropic-billing-header"
 _OF_FUNCTION: Final = ("name", "description", "parameters", "strict", "defer_loading")
 

@@ -38,7 +38,8 @@ from kvstore.conductor.usage import REMOTE_CACHED, UsageRewriter, counts_first_c
 from kvstore.daemon.log import Log
 
 WARN_S: Final = 600.0  # At most one warning per prefill engine is logged in this interval.
-TAIL_BYTES: Final = 4096  # This many bytes at the end of a response are searched for its `usage`.
+# The conductor looks for `usage` only in the last TAIL_BYTES bytes of a response.
+TAIL_BYTES: Final = 4096
 
 
 class Dispatcher:
@@ -283,11 +284,12 @@ class Dispatcher:
     def _waited_in_vain(
         self, context: RequestContext, decision: Decision, engine: Engine, flight: Flight
     ) -> bool:
-        """Returns whether a client disconnected after its response was due, which suggests that the
-        engine has stalled.
+        """Returns whether the response was already late when its client disconnected. If so, the
+        engine may have stalled.
 
-        A streamed response is due at its first token, and any other at its last token. Requests
-        with media never count, because a slow download could explain the delay.
+        The deadline is the predicted time of the first token, or of the last token without
+        streaming. Requests with media never count as late, because a slow download could explain
+        the delay.
         """
         due_s, view = flight.due_s, decision.outlook
         if not flight.timed:

@@ -57,7 +57,7 @@ NEVER_REACHED: Final = (ClientConnectorError, ServerTimeoutError)
 SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 BUSY_STATUSES: Final = (429, 503, 529)
 WAIT_STEPS: Final = 10
-# The buffer for a stream's opening events is large, because /v1/responses echoes tool definitions.
+# A /v1/responses stream repeats the tool definitions before its first token, so this limit is high.
 GREETING_BYTES_MAX: Final = 4 << 20
 Headers = Sequence[tuple[str, str]]
 
@@ -83,7 +83,7 @@ class Failure(Enum):
     UNREACHABLE = auto()  # The request never reached the engine.
     DISCONNECTED = auto()  # The engine received the request, then hung or closed the connection.
     ERROR = auto()  # The engine returned a server error.
-    BUSY = auto()  # The engine reported that it is overloaded.
+    BUSY = auto()  # The engine rejected the request because it is overloaded.
     RECALLED = auto()  # The conductor withdrew the request because the engine is asleep.
     SHORTAGE = auto()  # The conductor lacked the resources to open a connection.
 
@@ -118,7 +118,7 @@ class Endpoint:
         self._signs = 0
         self._renders, self._renders_known_until_s = False, 0.0
         self.sent = 0  # The count of sent requests is also the next request's sequence number.
-        # SGLang's health check generates a token, so it has to wait for the GPU.
+        # `computes_health` is True for SGLang, whose /health is slow because it generates a token.
         self.computes_health = False
 
     @property
@@ -165,10 +165,12 @@ class Endpoint:
         return upstream, first
 
     def recall(self, since: int, served_elsewhere: Callable[[str], bool]) -> None:
-        """Aborts requests that are stuck at this sleeping engine, so that they fail over.
+        """Aborts requests that are stuck at this sleeping engine, so that they are retried
+        elsewhere.
 
-        The `since` argument is the first sequence number to abort. A request is left alone if its
-        response has started, or if no other engine serves its model.
+        Only requests with a sequence number of `since` or higher are aborted. A request cannot be
+        retried if its response has started or no other engine serves its model, so it keeps
+        waiting.
         """
         for ended, (number, model) in self._recallable.items():
             if number >= since and not ended.done() and served_elsewhere(model):
@@ -286,8 +288,9 @@ class Endpoint:
     async def probe(self, late_s: float, on_late: Callable[[], None]) -> None:
         """Checks the engine's /health, and raises EngineFailed if the check fails.
 
-        Calls `on_late` if the check takes longer than `late_s`. Running requests are aborted if the
-        engine hangs, but not if it merely refuses new connections.
+        Calls `on_late` after `late_s` seconds without a reply. If the engine hangs, its running
+        requests are aborted. If it only refuses new connections, they are kept, because they may
+        still finish.
         """
         signs, asked = self._signs, asyncio.ensure_future(self._health())
         try:

@@ -43,7 +43,7 @@ FORGET_S: Final = 300.0
 GREET_S: Final = 1.0
 # Client requests trigger at most one refresh of the model lists in this interval.
 ASK_AGAIN_S: Final = 1.0
-# A model list that requires an API key is refreshed at this interval, using a client's key.
+# If an engine's /v1/models needs an API key, it is refetched this often with a client's key.
 LOCKED_S: Final = 10.0
 # This table gives the log level and message for each state in which an engine stops serving.
 LOGGED: Final = {
@@ -75,7 +75,7 @@ class Engine:
     scrapes_begun: int = 0
     # Metrics scrapes can finish out of order, so results older than this scrape number are ignored.
     scrape_applied: int = 0
-    # This is the number of requests that had been sent when the engine was last seen awake.
+    # This is the value of the sent-request counter when the engine was last seen awake.
     sent_while_awake: int = 0
     # Setting this event triggers the engine's next probe early.
     suspected: asyncio.Event = field(default_factory=asyncio.Event)
@@ -83,7 +83,7 @@ class Engine:
     passed_s: float = math.inf  # The engine last passed a probe at this time.
     sent_s: float = -math.inf  # The engine was last sent a request at this time.
     generating_s: float = -math.inf  # The engine's metrics last showed new tokens at this time.
-    # This map has the times at which KV transfers from this prefill engine last failed.
+    # Failed KV transfers are timestamped here, so that routing can avoid those engine pairs.
     failed_handover_s: dict[tuple[str, tuple[bytes, ...]], float] = field(default_factory=dict)
     # The last warning about this prefill engine was logged at this time.
     warned_s: float = -math.inf
@@ -185,9 +185,9 @@ class Fleet:
     def untried(self, engines: Sequence[Engine], tried: Collection[Engine]) -> list[Engine]:
         """Returns the eligible engines that have not been tried for this request.
 
-        Sleeping engines are left out, so that a failing request returns its error instead of
-        waiting for one to wake. They are included if no engine is up, as when an RL trainer has
-        paused them all.
+        While any engine is up, sleeping engines are excluded, because a request would hang there.
+        If none is up, as when an RL trainer has paused them all, the request may wait at a sleeping
+        engine.
         """
         listed = [each for each in engines if each.listed]
         if any(map(self.computes, listed)):
@@ -304,7 +304,8 @@ class Fleet:
                 await self.scrape(engine)
             except EngineFailed as error:
                 # If the conductor itself is out of sockets or memory, the engine is not to blame.
-                # Mark a never-reached engine down, as missing IPv6 looks like a port shortage.
+                # Still mark an engine down if it never answered: this host may lack IPv6.
+                # Missing IPv6 support gives the same error as running out of ports.
                 if error.kind is not Failure.SHORTAGE or engine.passed_s == math.inf:
                     # After a restart, the engine may support different sleep status URLs.
                     engine.sleep_pages = SLEEP_PAGES
@@ -326,7 +327,7 @@ class Fleet:
             self.forget_cache(engine)
         engine.passed_s = now
         self.observe(engine, Event.PROBE_PASSED)
-        # Restore the engine's sleep state, which was ignored while the engine was down.
+        # Sleep reports are ignored while an engine is down, so apply the latest one now.
         if engine.says_asleep:
             self.observe(engine, Event.SLEEPS)
         if engine.queue.overdue(now):

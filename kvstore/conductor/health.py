@@ -18,9 +18,9 @@ BUSY_S: Final = 1.0  # An engine that has reported overload is avoided for this 
 DOWN_S: Final = 10.0  # An engine stays down for at least this long after its last failure.
 # A stalled engine is sent one request at this interval, to test whether it has recovered.
 TRIAL_S: Final = 60.0
-# An engine is marked down if this many requests in a row fail on it but succeed on another engine.
+# An engine is marked down after it fails this many valid requests in a row.
 STRIKES_MAX: Final = 3
-# An engine counts as stalled if this many clients in a row disconnect while their response is late.
+# An engine counts as stalled after this many clients in a row give up on a late response.
 ABANDONED_MAX: Final = 3
 
 
@@ -59,7 +59,7 @@ class Event(Enum):
     SLEEPS = auto()
     AWAKE = auto()
     NO_TOKENS = auto()  # A first token is far overdue, or ABANDONED_MAX clients gave up waiting.
-    # A request was sent to the engine, and the conductor will be able to see its first token.
+    # The engine was sent a request whose TTFT can be measured, such as a streaming request.
     SENT = auto()
     FIRST_TOKEN = auto()
 
@@ -83,9 +83,10 @@ class Health:
 
     def __init__(self) -> None:
         self._state, self._since_s = State.HEALTHY, -math.inf
-        # `errors` counts consecutive failures on this engine, whatever their cause.
+        # `errors` counts this engine's consecutive failed requests, whatever their cause.
         self.errors = 0
-        self._strikes = 0  # A strike is an error on a request that another engine then answered.
+        # `_strikes` counts requests that failed on this engine but then succeeded on another.
+        self._strikes = 0
         # `_abandoned` counts consecutive clients that gave up waiting for their first token.
         self._abandoned = 0
 

@@ -90,7 +90,7 @@ class Holders:
             set()
         )  # Each unknown node is remembered, so it is logged only once.
         self._replicating: dict[tuple[str, bytes], asyncio.Future[None]] = {}
-        # This many prefix replications were started at the conductor's request.
+        # This counter records how many prefix replications the conductor has started.
         self.replicated = 0
 
     def _within(self, timeout_s: float) -> dict[str, Any]:
@@ -189,7 +189,8 @@ class Holders:
                 "no engine names a namespace, routing by history. Engines need the kvstore "
                 "connector with the master's address, and their metrics on"
             )
-        if not known:  # The master learns of a namespace only when its first block is stored.
+        # The master knows none of these engines' namespaces, so there is nothing to look up.
+        if not known:
             return Held()
         self._name_strays(known)
         sources = {each: self._sources(each, engines) for each in known}
@@ -200,7 +201,7 @@ class Holders:
             found = await asyncio.gather(*(self._match(stub, s, tokens) for s in kinds.values()))
         except TROUBLE as error:
             self._lose(stub, error)
-        # After a master failover, discard the reply, as each master numbers the nodes differently.
+        # If the master changed during the call, the reply's node numbers are invalid, so drop it.
         if stub is not self._masters.stub:
             return Held()
         self._report("")
@@ -213,11 +214,10 @@ class Holders:
         return Held(beside, min(max(each.values(), default=0) for each in found))
 
     def _sources(self, engine: Identity, engines: Sequence[Identity | None]) -> list[Identity]:
-        """Returns one `Identity` for each namespace that the engine can load blocks from.
+        """Returns an `Identity` for each namespace that the engine can read and the master knows.
 
-        Computing a namespace's keys requires the KV layout of the engine that writes to it. If that
-        writer is unknown, the reader's layout is assumed. Namespaces that the master does not know
-        are skipped.
+        Block keys depend on the writer's KV layout, so each `Identity` comes from an engine that
+        writes to the namespace. If there is none, this engine's layout is assumed.
         """
         writers = {each.namespace: each for each in (*engines, engine) if each}
         return [

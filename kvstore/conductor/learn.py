@@ -26,7 +26,7 @@ ROUNDS: Final = 5  # A fit runs this many rounds of iteratively reweighted least
 NOISE: Final = 0.05
 # This `rcond` value for numpy's lstsq keeps the fit stable when terms are nearly collinear.
 ALIKE: Final = 0.005
-# Fitted costs have a lower bound, because a zero cost would make routing ignore cache hits or load.
+# Fitted costs are kept above zero, or routing would ignore cache hits or engine load.
 FLOOR: Final = 0.01
 # The default cost model describes no real hardware, so it is never used to reject requests.
 # Until latencies are measured, these made-up costs favour engines with cache hits and little load.
@@ -65,7 +65,7 @@ class Formula:
         self._start, self._floored = np.array(start, float), floored
         self._samples: deque[list[float]] = deque(maxlen=WINDOW)
         self._factors: list[float] = list(start)
-        self._fresh = 0  # This many samples have arrived since the last fit.
+        self._fresh = 0  # `_fresh` counts the samples added since the last fit.
 
     @property
     def fitted(self) -> bool:

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 # Models typically use this many tokens for one media item, regardless of its size in bytes.
 TOKENS: Final = {"image": 1024, "audio": 1024, "file": 2048, "video": 4096}
-# Once a prompt has this many media tokens, each further media item adds only DIGEST_TOKENS.
+# Beyond this total of media tokens in a prompt, each further image or clip gets just a few tokens.
 MEDIA_TOKENS_MAX: Final = 1 << 16
 DIGEST_TOKENS: Final = 8
 TOKEN_BYTES: Final = 4  # One token is assumed to cover this many bytes of text.

@@ -44,7 +44,7 @@ class Planner:
         # The prefill has already saved the KV, so every decode engine can load the whole prompt.
         if context.transfer_params is not None:
             held = {each.number: len(prompt.tokens) // size for each in engines}
-        # Idle engines admit borderline requests, so that a pessimistic cost model gets corrected.
+        # If all engines are idle, admit borderline requests, since the cost model may be wrong.
         loaded = any(each.queue.flights or each.queue.others_running for each in engines)
         may_refuse = not context.attempts and (loaded or bool(self.why_never(prompt)))
         return Outlook(
@@ -102,8 +102,8 @@ class Planner:
     def why_never_for(self, model: str, tokens: int, cached: int = 0) -> str:
         """Returns why a prompt of this length can never meet the latency SLOs, or else "".
 
-        The operator's cost model and the learned cost model must both predict a violation. If the
-        operator has configured none, the result is always "".
+        Such a rejection is permanent, so the configured and the learned cost model must agree on
+        it. Without a configured cost model, the result is always "".
         """
         given = self._options.cost
         if given is None or self._options.admission == "none":

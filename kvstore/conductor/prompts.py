@@ -36,7 +36,7 @@ from kvstore.types import KEY_BYTES
 
 # A prompt above this size is not tokenised, because it exceeds the context length of most models.
 PROMPT_BYTES_MAX: Final = 4 << 20
-# Tokenising stops after this many engines time out, because the prompt itself may be the cause.
+# A prompt that times out in /tokenize may be at fault itself, so only this many engines are tried.
 TOKENIZERS_MAX: Final = 2
 # One prompt may fill at most 1/8 of the prefix index, so that it cannot evict all other prompts.
 MEMORY_SHARES: Final = 8
@@ -74,7 +74,7 @@ class PromptReader:
         adapted = next(filter(None, (each.adapter_of(model) for each in engines)), "")
         listed = any(model in (each.models or ()) for each in engines)
         held = Held()
-        # With a cache salt or a LoRA adapter, only the engine can compute the store's keys.
+        # Skip the store lookup with a cache salt or LoRA, as only the engine knows the block keys.
         if self.holders is not None and counted and not salt and not adapted:
             held = await self.holders.find([each.identity for each in engines], counted)
         return ParsedPrompt(

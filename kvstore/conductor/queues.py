@@ -18,7 +18,7 @@ from kvstore.conductor.learn import Learner, prefill_terms
 LATE_S: Final = 30.0  # A first token is never considered overdue before this many seconds.
 # A first token is overdue only once the wait exceeds the predicted TTFT by this factor.
 LATE_TIMES: Final = 10.0
-# First tokens are assumed to be from one batch if their gap is under 5% of the prefill time.
+# Two prefills count as one batch if they finish within 5% of the prefill time of each other.
 BURST: Final = 0.05
 STEPS: Final = 16  # Each TBT sample is averaged over at least this many streamed tokens.
 
@@ -62,7 +62,7 @@ class Queue:
         # These fields count the requests that other clients have sent directly to the engine.
         self.others_running = self.others_waiting = 0
         self._last_s = 0.0  # The most recent prefill finished at this time.
-        # Latency samples that started before this time are discarded, as untracked work skews them.
+        # The engine ran untracked work until this time, so earlier latency samples are unreliable.
         self._unseen_s = -1.0
         self._burst: _Burst | None = None
 
@@ -141,9 +141,9 @@ class Queue:
     def wait_s(self, now: float, cost: CostModel, usual_s: float) -> float:
         """Predicts how long a new prompt would wait in this engine's queue.
 
-        The wait includes the remaining time of the queued prefills. Prefills that are already t
-        seconds late are assumed to need another t seconds. Prompts sent directly to the engine have
-        unknown lengths, so each counts as `usual_s` seconds.
+        The wait includes the remaining time of the queued prefills. If they are already 2 s late,
+        they are assumed to need 2 s more. Prompts that bypassed the conductor have unknown lengths,
+        so each is assumed to take `usual_s` seconds.
         """
         requests = len(self.flights) + self.others_running
         queue_s = cost.step(requests, self._contexts()) - cost.step(0, 0)

@@ -23,7 +23,7 @@ from kvstore.daemon.log import Log
 
 # The current request's sequence number labels its lines in the `--explain` output.
 NUMBER: Final = ContextVar("NUMBER", default=0)
-# Only these failures change an engine's health at once, since the others may not be its fault.
+# These failures change an engine's health state at once. Other failures may not be its fault.
 EVENTS: Final = {
     Failure.UNREACHABLE: Event.NO_ANSWER,
     Failure.DISCONNECTED: Event.NO_ANSWER,
@@ -76,7 +76,7 @@ class Relay:
             )
             if upstream.status >= 400 or first_error(first) is not None:
                 on_piece = bytes
-            # Count only requests with a body, as a successful GET does not exercise the model.
+            # A GET does not run the model, so only a request with a body proves the engine healthy.
             elif body:
                 engine.health.count_answer()
                 self._blame(failures)

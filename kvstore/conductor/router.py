@@ -13,8 +13,8 @@ from typing import Final
 
 from kvstore.conductor.cost import CostModel
 
-# An instance copies a cached prefix from a peer if peer length / local length exceeds this ratio.
-# Performance varies by only a few percent for balancing thresholds from 1 to 8.
+# A prefix is copied from a peer if it is more than this many times as long as the local one.
+# The exact threshold matters little: values from 1 to 8 perform within a few percent.
 BALANCING_THRESHOLD: Final = 2.0
 ROUTERS: Final = ("random", "load_balancing", "cache_aware", "kvcache_centric")
 

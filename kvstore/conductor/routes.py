@@ -14,7 +14,7 @@ MESSAGES: Final = "/v1/messages"
 # Requests to these routes get cache-aware routing, and can be disaggregated.
 SCHEDULED: Final = ("/v1/completions", "/v1/chat/completions", RESPONSES, MESSAGES)
 
-# These prefill-only routes avoid decode engines, where a prefill would stall the running streams.
+# These routes only prefill, so they are kept off decode engines, where they would stall decoding.
 PREFILL_ONLY: Final = (
     "/classify",
     "/encode",

@@ -77,7 +77,7 @@ class EngineMetrics:
 
 
 def read_metrics(page: bytes) -> EngineMetrics:
-    """Parses a page in Prometheus's text format, summing the counts of data-parallel replicas."""
+    """Parses an engine's Prometheus metrics, and sums the counts of its data-parallel replicas."""
     # A metrics page has about a thousand lines, so only the relevant ones are parsed.
     lines = [line for line in page.splitlines() if line.startswith(_WANTED)]
     try:

@@ -49,7 +49,7 @@ from kvstore.errors import InvalidArgument
 STALLED_S: Final = 60.0  # A client that accepts no data for this long is disconnected.
 # The connect timeout is generous, because a burst of long prompts can stall the event loop.
 CONNECT_S: Final = 5.0
-# Engines close idle connections after 5 s. The proxy closes them sooner, to avoid racing with that.
+# Engines close idle connections after 5 s, so the proxy stops reusing them before that.
 KEPT_S: Final = 2.0
 # The map from response id to engine keeps at most this many entries.
 REMEMBERED_RESPONSES: Final = 1 << 16
@@ -89,7 +89,7 @@ class Proxy:
         self._responses: OrderedDict[str, Engine] = OrderedDict()
         # The unique Via header lets the conductor detect requests that loop back to it.
         self._via = f"1.1 kvstore-{secrets.token_hex(4)}"
-        self.answers = 0  # This many responses are in progress.
+        self.answers = 0  # `answers` counts the responses in progress.
         self.closing = False  # While the proxy is closing, new requests get status 503.
         self._body_bytes = parse_bytes(options.body_max, "body_max")
         self.app = web.Application(client_max_size=self._body_bytes, middlewares=[self._let_in])

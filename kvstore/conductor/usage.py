@@ -31,10 +31,10 @@ def usage_of(answer: Any) -> Usage | None:
 
 
 def counts_first_choice(body: dict[str, Any]) -> bool:
-    """Returns whether vLLM reports this request's cached tokens from its first completion.
+    """Returns whether vLLM takes this request's cached token count from its first completion.
 
-    With n > 1, the other completions overstate the cache hits, because they reuse the KV that the
-    first completion has just computed.
+    Only that count is accurate. With n > 1, later completions reuse the first one's KV, so they
+    report too many cache hits.
     """
     return bool(body.get("stream")) or body.get("n") in (None, 1)
 
@@ -88,7 +88,7 @@ class UsageRewriter:
         )
 
     def _rewrite(self, text: bytes) -> bytes:
-        # Nearly all events can skip JSON parsing.
+        # Most events have no `usage`, so they are passed on without JSON parsing.
         if b'"usage"' not in text or b"cache" not in text:
             return text
         try:

@@ -45,7 +45,7 @@ class Log:
         if self._as_json:
             seconds = round(time.monotonic() - self._start_s, 3)
             head = {"seconds": seconds, "level": level, "event": event, "time": now}
-            # `head` is unpacked twice: to put its keys first, and so `fields` cannot override them.
+            # `head` appears twice, so that its keys start the line and its values take precedence.
             line = json.dumps({**head, **fields, **head}, default=str)
         else:
             pairs = "".join(f" {name}={_logfmt(str(value))}" for name, value in fields.items())

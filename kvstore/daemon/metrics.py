@@ -136,7 +136,8 @@ def node_figures(
 ) -> Iterator[Metric]:
     """Yields a node's metrics.
 
-    `state` is the result of `Server.pool_state()`. It is not exported if the node has no master.
+    `state` is the result of `Server.pool_state()`, and supplies the DRAM pool gauges. A node
+    without a master omits those gauges.
     """
     wear = values["ssd_daily_bytes"] / max(1, values["ssd_capacity_bytes"])
     for name, words in NODE_GAUGES.items():

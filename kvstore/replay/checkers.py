@@ -19,7 +19,7 @@ from kvstore.types import Status
 Uint8Array = npt.NDArray[np.uint8]
 Uint64Array = npt.NDArray[np.uint64]
 
-# Test data is a 64-bit counter with this increment. An odd increment ensures that no value repeats.
+# Test data is a 64-bit counter with this increment, which is odd so that no value repeats.
 _STEP: Final = 0x9E3779B97F4A7C15
 _PIECE_WORDS: Final = 8_192  # A block's payload is generated 64 KiB at a time.
 _PIECE_ROWS_WORDS: Final = 32_768  # A 256 KiB scratch buffer stays in the CPU's L2 cache.

@@ -67,7 +67,7 @@ class Recording:
             for server in [*self._links, *self._retry_s]:
                 for match in self._poll_or_retry(server):
                     heapq.heappush(waiting, match)
-            # To keep time order across servers, yield only lookups from before this poll started.
+            # Hold back lookups newer than this poll, as another server may yet report older ones.
             while waiting and (last or waiting[0][0] <= polled_s):
                 at_s, _, block_tokens, names = heapq.heappop(waiting)
                 yield self._request(at_s, block_tokens, names)

@@ -38,7 +38,7 @@ from kvstore.replay.client import (
 )
 from kvstore.replay.workload import Request, TraceSummary, summarize
 
-# An unlimited cache needs no free-space reserve. The value is 1 because 0 means "use the default".
+# An unlimited cache keeps just 1 block free. Passing 0 would select the store's default instead.
 UNLIMITED_RESERVE: Final = 1
 DISK_ALIGN: Final = 4096
 # The SSD tier gets this much extra capacity, because it always keeps some of its space free.
@@ -53,7 +53,7 @@ class ReplayOptions:
 
     # Blocks are unrealistically small to save memory; their byte size does not affect hit ratios.
     block_bytes: int = 64 << 10
-    # The cache capacity is enforced before each lookup. A capacity of 0 means unlimited.
+    # Before each lookup, the cache is evicted down to this many blocks. 0 means unlimited.
     capacity_blocks: int = 0
     # Multiple clients run as separate processes, and all turns of a chat go to the same client.
     clients: int = 1
@@ -90,7 +90,7 @@ class ReplayOptions:
 
 @dataclass(frozen=True, slots=True)
 class PoolSize:
-    """Describes a DRAM pool by its total block slots, and the number that eviction keeps free."""
+    """Holds how many blocks fit in a DRAM pool, and how much of that space eviction keeps free."""
 
     dram_bytes: int
     slots: int
@@ -156,7 +156,8 @@ class ReplayReport:
     wall_s: float
     # `repaired_bytes` is the amount of data that was re-replicated after a node was killed.
     repaired_bytes: int = 0
-    short_blocks: int = 0  # This many blocks were still under-replicated at the end.
+    # `short_blocks` counts the blocks that were still under-replicated when the replay ended.
+    short_blocks: int = 0
 
     @property
     def ok(self) -> bool:
@@ -171,9 +172,9 @@ class ReplayReport:
 def pool_size(options: ReplayOptions, summary: TraceSummary) -> PoolSize:
     """Returns the size of a node's DRAM pool for a replay.
 
-    The pool fits the requested cache capacity, plus headroom for each client to put the longest
-    prompt. Eviction keeps all space beyond the capacity free, so the extra space does not raise the
-    hit ratio. An unlimited cache gets room for every block of the trace.
+    The pool is larger than the requested capacity, so that every client has room to put the longest
+    prompt. Eviction keeps this headroom empty, so it does not raise the hit ratio. An unlimited
+    cache gets room for every block of the trace.
     """
     kept = options.capacity_blocks or summary.distinct_blocks
     # The capacity limit applies to the whole cluster, so each node gets an equal part.

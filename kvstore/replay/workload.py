@@ -130,7 +130,7 @@ class Workload:
     system_prompts: int = 3  # All chats share this many distinct system prompts.
     # Only full blocks are shared, so a system prompt shorter than one block gets no cache hits.
     system_prompt_tokens: tuple[int, int] = (400, 1_800)
-    # With more concurrent chats, more requests arrive between two turns of the same chat.
+    # This many chats are active at once. A higher value puts a chat's turns further apart.
     open_chats: int = 120
     first_tokens: int = 4_500  # A chat's first question has this mean length, including documents.
     turn_tokens: int = 1_200  # Each later question of a chat has this mean length.

@@ -21,7 +21,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.replay.workload import Request
 
 NEVER: Final = 1 << 40  # A block that is never used again gets this value as its time of next use.
-# This upper bound on blocks per prompt is used to pack (request, block position) into one integer.
+# Prompts have fewer blocks than this, so a request number and a block position fit in one integer.
 DEPTHS: Final = 1 << 20
 
 

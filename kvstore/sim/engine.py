@@ -46,7 +46,7 @@ class Served:
     finished_s: float = -1.0
     tbt_s: float = 0.0  # `tbt_s` is the mean of the request's slowest 10% of inter-token latencies.
     refused: str | None = None
-    # `first_step_run` is the index in `Engine._step_runs` at which this request began decoding.
+    # `first_step_run` marks where this request's decoding starts in the engine's step history.
     first_step_run: int = 0
 
     @property

@@ -44,7 +44,7 @@ class Check:
     low: float = -math.inf
     high: float = math.inf
     stretch: bool = False  # A stretch goal is a result that has not been reproduced yet.
-    # If True, the simulation was set up to match the paper's value, so the check is not scored.
+    # If True, the simulation was tuned to this value, so a match proves nothing and is not scored.
     picked: bool = False
 
 

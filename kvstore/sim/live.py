@@ -30,7 +30,7 @@ from kvstore.sim.engine import Served
 from kvstore.sim.live_engine import BLOCK_BYTES
 
 ROUTERS: Final = ("random", "load_balancing", "kvcache_centric")
-# A measurement is invalid if a slow host delays requests by more than this fraction of the TTFT.
+# A run is invalid if an overloaded benchmark host adds more than this fraction of the TTFT.
 LATE_MAX: Final = 0.1
 # The number of concurrent chats is kept low, so that even a short trace has follow-up turns.
 OPEN_CHATS: Final = 20

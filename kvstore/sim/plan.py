@@ -43,7 +43,7 @@ class Size:
     filled: bool = True
     # This is the hit ratio with the alternative eviction policy, `Plan.other_policy`.
     other_hit_ratio: float | None = None
-    # These fields split the hit ratio between engine caches and the store. None means unknown.
+    # These are the token hit ratios of the engines' caches and of the store, or None if unknown.
     engine_share: float | None = None
     store_share: float | None = None
     other_store_share: float | None = None
@@ -168,10 +168,10 @@ def plan_of_store(demand: Demand, *, on_ssd: bool) -> Plan:
 
 
 def _with_live_shares(plan: Plan, demand: Demand) -> Plan:
-    """Estimates, for each store size, how cache hits divide between the engines and the store.
+    """Adds separate hit ratios for the engines' caches and for the store to each store size.
 
-    The engines' own hit ratio is measured, and is assumed not to depend on the store's size. The
-    store's share starts from its measured value, and changes with the predicted hit ratio.
+    The engines keep their measured hit ratio, because it is assumed not to depend on the store's
+    size. Any predicted gain or loss is therefore applied to the store's measured hit ratio.
     """
     today, shares = demand.curve.at(1), lasting_shares(demand)
     if today is None or shares is None:
@@ -199,9 +199,9 @@ def _hits(
 ) -> list[int]:
     """Returns how many blocks each request hits in a store with the given DRAM and SSD sizes.
 
-    Blocks that are in both tiers use space twice, so the simulated capacity is reduced to match. A
-    store that is mostly SSD is simulated as LRU, because the SSD tier ignores every eviction policy
-    except "adaptive".
+    Some blocks are in both tiers, so the simulated capacity is less than the sum of the two. The
+    SSD tier supports no eviction policy but "adaptive". With any other policy, a store that is
+    mostly SSD is therefore simulated as LRU.
     """
     name = policy if ssd_bytes <= dram_bytes or policy == "adaptive" else "lru"
     ssd_bytes = max(0, ssd_bytes - SSD_HEADER_BYTES)

@@ -92,7 +92,7 @@ def count_distinct(chains: Sequence[Iterable[int]]) -> int:
         for run, count in chain.runs():
             before = used.get(run, 0)
             used[run] = max(before, count)
-            # Stop here, because the path up to the root was already counted for an earlier prompt.
+            # An earlier prompt has already counted the rest of this prefix, so stop here.
             if before:
                 break
     return sum(used.values())
@@ -106,7 +106,7 @@ class Chains:
     def __init__(self, name: str, block_tokens: int) -> None:
         self._name, self._block_tokens = name, block_tokens
         self._num_blocks = 0
-        # `_forks` maps (parent block, next block's id in the file) to an edge of the prefix tree.
+        # `_forks` finds a prefix tree edge by its parent block and its first id in the trace file.
         self._forks: dict[tuple[int, int], tuple[_Run, bytes]] = {}
         # Each chat session maps to (id of its first block, blocks so far, tokens so far).
         self._sessions: dict[str | None, tuple[Sequence[int], Chain, int]] = {}

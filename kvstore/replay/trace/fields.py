@@ -34,7 +34,8 @@ def nested(value: Any) -> Any:
         try:
             return json.loads(value)
         except (ValueError, RecursionError):
-            return value  # A plain-text prompt may also begin with a bracket.
+            # The value is not JSON, so treat it as a plain-text prompt that starts with a bracket.
+            return value
     return value
 
 

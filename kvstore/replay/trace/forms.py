@@ -49,7 +49,7 @@ _REQUEST_FIELDS: Final = (
 _ALWAYS_READ: Final = frozenset(
     (*_TIME_FIELDS, "session_id", "delay", "cache_salt", "model", "message_mode", "block_size")
 )
-# These fields cause no "ignored field" warning in a row that already has block or token ids.
+# If a row has block or token ids, these fields are expected, so they cause no warning.
 _READ_WITH_IDS: Final = _ALWAYS_READ | {*PROMPT_FIELDS, *PREAMBLE, "tokens", "hash_id_scope"}
 _READ_WITH_TEXT: Final = _ALWAYS_READ | {*PREAMBLE, *_REQUEST_FIELDS}
 _READ_OF_AGENTS: Final = ("t", "in", "out", "hash_ids", "requests", "model")
