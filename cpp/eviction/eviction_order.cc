@@ -22,8 +22,8 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    // The block was taken off its eviction list while leased or pinned. Reinsert it with the new
-    // access time, so that it is not evicted before the later blocks of its prompt.
+    // The block left its eviction list because it was leased or pinned. Put it back now to record
+    // the new access time. With its old time, it would be evicted before the prompt's later blocks.
     unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);

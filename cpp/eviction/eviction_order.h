@@ -42,8 +42,7 @@ class EvictionOrder {
     unsigned list = 0;
   };
   // Returns the next block to evict from a size class, preferring blocks older than `limit`. Blocks
-  // that a decode engine has yet to read are normally evicted last. They lose that protection if
-  // they fill over half of the size class.
+  // that wait for a decode engine are evicted last, unless they fill over half of the size class.
   Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {

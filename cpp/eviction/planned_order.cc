@@ -4,9 +4,8 @@
 namespace kvstore {
 namespace {
 
-// Inserting an old block into the middle of a list sorted by access time is slow. So when the
-// eviction plan retains a block older than this many microseconds, the block is treated as just
-// accessed.
+// When the eviction plan decides to keep a block, an access time older than this many microseconds
+// is reset to now. This avoids a slow insert into the middle of a list sorted by access time.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -100,8 +99,8 @@ void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// Restarts the short period in which the put's blocks cannot be evicted, so that the period counts
-// from the commit rather than from the start of the put.
+// Protects the put's blocks from eviction once more, so that their grace period counts from this
+// commit rather than from the start of the put.
 void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
                            uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
@@ -138,8 +137,8 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Updates whether the block is queued for early eviction. A newly put block is briefly protected
-// from eviction, so call this when that protection begins or ends.
+// Reapplies a block's evict-first hint. Such a hint is suspended for a short grace period after a
+// put, so call this when that period begins or ends.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {

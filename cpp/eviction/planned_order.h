@@ -55,15 +55,14 @@ class PlannedOrder {
   // Protects the block from eviction until shortly after the next put commits.
   void protect(const LockedStripe& stripe, uint32_t id);
   // Returns whether the block is within the first prefix_bytes_max_ bytes of its prompt. A put
-  // protects only that part of a cached prefix from eviction, so that one long prompt cannot occupy
-  // the whole cache.
+  // protects only that much of an already cached prefix from eviction.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
   void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Briefly protects a committed put's blocks from eviction. The first `num_prefix` keys are the
-  // prompt's earlier blocks, which this put did not write.
+  // Briefly protects a committed put's blocks from eviction. `num_prefix` is the number of leading
+  // keys that were sent only as the prompt's prefix.
   // REQUIRES: no stripe is locked during end_put(), hand_over() or renew().
   void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
   // Protects a prefill engine's blocks from eviction until a decode engine reads them.
@@ -109,8 +108,8 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // True if this entry's id is in the grace_ queue. The queue holds ids rather than blocks, so
-    // the flag stays set when another block reuses the id.
+    // True if this entry's id is queued in grace_. The flag stays set if the entry is reused for
+    // another block.
     bool in_grace : 1 = false;
     // Identifies the put that protects this block from eviction. Only the low bits of the put's
     // sequence number are stored.

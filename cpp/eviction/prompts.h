@@ -13,8 +13,8 @@
 
 namespace kvstore {
 
-// Merges the keys of a hybrid model's KV cache groups, because the eviction plan expects one key
-// list per prompt. The list ends with group 0's last block, which engines always save.
+// Merges a hybrid model's KV cache groups into one key list, which is what the eviction plan
+// expects. The list ends with the last block of group 0, because engines always save that block.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);

@@ -10,9 +10,8 @@ constexpr double kLittle = 1.0 / 16;
 // brief dips are ignored.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// Nodes advertise the memory of over-quota tenants as available for new puts. Amounts below 1/8 of
-// the pool are not advertised, because new blocks would quickly evict each other in so little
-// space.
+// A node reports an over-quota tenant's memory as reclaimable only if it is at least 1/8 of the
+// pool. Reclaimable memory attracts puts, and in a smaller space they would soon evict each other.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -85,8 +84,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // Do not assume that the tenant's pinned bytes grow on other nodes as they do here (so the
-    // scale is 1). An overestimate would refuse pins that are within the quota.
+    // Pinned bytes use a scale of 1, so local growth is not extrapolated to the other nodes. An
+    // overestimate would refuse pins that are within the quota.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -141,8 +140,7 @@ void Quotas::list(const LockedStripe& stripe, uint32_t id) {
     tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
     owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
-    // Ignoring the error is safe: the block is missing from its tenant's LRU list, but node-wide
-    // eviction still finds it.
+    // The block is missing from its tenant's LRU list, but node-wide eviction still finds it.
     return;
   }
 }
@@ -176,9 +174,9 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Returns the usage-to-quota ratio at which a tenant is treated as over quota. The ratio is below 1
-// because padding and free slots also take memory, so the pool can fill up before any tenant
-// reaches 100%.
+// Returns the fraction of its quota at which a tenant counts as over quota. The fraction is below 1
+// to allow for overhead such as padding and free slots. Otherwise the pool could fill up before any
+// tenant reached its quota.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -212,8 +210,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// Keeps a tenant from evicting other tenants' blocks if it is over quota, or if other nodes still
-// have room. If its put then finds no space here, the client tries the next node.
+// A tenant may not evict other tenants' blocks if it is over its quota, or if its put belongs on a
+// node with more room. A put that finds no space here moves on to the next node.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;

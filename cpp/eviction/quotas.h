@@ -99,8 +99,7 @@ class Quotas {
   uint64_t excess_bytes() const;
   // Returns the last-access time of the next block to evict from an over-quota tenant, or kNoStamp.
   Stamp oldest_in_excess() const;
-  // Returns whether quotas affect eviction on this node. They do if a tenant with much data here is
-  // near or over its quota.
+  // Returns whether a tenant that fills a sizeable part of this node is near or over its quota.
   bool binds() const;
   Tenant& tenant_of(const LockedStripe& stripe, uint32_t id);
 

@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// A size class takes memory from another class only if the other's oldest block is over twice as
-// old as its own. Without this margin, the two would pass memory back and forth forever.
+// Size class A takes a memory frame from size class B only if B's oldest block is this many times
+// older than A's. Without this margin, the two would pass frames back and forth forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace

@@ -73,8 +73,8 @@ class Victims {
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Returns the last-access time of the next block to be evicted. The adaptive policy does not
-  // evict by age, so while it is active, this estimates the age cutoff that LRU would have.
+  // Returns the last-access time of the next block to be evicted. While an eviction plan is active,
+  // returns an estimate of what that time would be under LRU.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -94,8 +94,8 @@ class Victims {
     std::vector<AgedFrame> noted;  // Lists the least recently used frames, with the oldest last.
     // The last search found no evictable frame older than this time.
     Stamp none_before = 0;
-    // Counts how many more calls may reuse the last search's result. The search is then repeated,
-    // because released leases and pins may have made more blocks evictable.
+    // Counts how many more calls may trust `none_before` instead of searching. The result expires,
+    // since leases and pins may have been released.
     uint32_t skips = 0;
   };
   std::mutex mutex_;

@@ -17,8 +17,8 @@ constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 constexpr Nanos kCalm = 600'000 * kMillisecond;
 // The weight of past matches decays exponentially with this time constant.
 constexpr double kFadeNanos = 6 * 3600e9;
-// A request with far more sampled keys than expected is ignored as an outlier. The limit is 4 *
-// expected + kUnlikely.
+// A prefix match is an outlier if its number of sampled keys exceeds four times the expected number
+// plus this margin.
 constexpr size_t kUnlikely = 24;
 // The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
@@ -152,8 +152,7 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = idle_ = 0;
   }
-  // If most of the capacity is on SSD, simulate the SSD's eviction order. That order is LRU unless
-  // the policy is adaptive.
+  // The SSD tier evicts by LRU under every policy except the adaptive one.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
   const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -198,9 +197,9 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Corrects earlier estimates of the store's block count when a sampled key arrives late from
-// another master. Otherwise short-lived blocks would go uncounted, and the store would look too
-// small.
+// Adds a block to the past estimates of the store's size, because another master's sample of that
+// block arrived late. Without this correction, a store that evicts blocks within seconds would look
+// too small.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -292,9 +291,8 @@ void Curve::replay(const wire::SampledMatch& match) {
 // useless.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // Calibration shifts the simulated curve along the capacity axis to match the measured hit ratio.
-  // The shift is limited to 0.3 of the spacing between points, so that it cannot hide a large
-  // error.
+  // This limits the curve's calibration to about a fifth of the capacity, so that it cannot hide a
+  // large error. The unit is the distance between two points of the curve.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -306,8 +304,8 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // Scale the correction down where the curve is flat. There, even a little noise in the hit ratio
-  // would shift the curve a long way.
+  // Correct a flat curve less, because there a small error in the hit ratio would cause a large
+  // shift in capacity.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;

@@ -79,8 +79,8 @@ class Curve {
   // The sampling rate is 1 / 2^shift_. Each master proposes an exponent (wish_), and all use the
   // largest proposal, so that they sample the same keys.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // These counters sum the requested and missed blocks of requests that had no sampled key. The
-  // sums are attached to the next sample, so that every request is counted.
+  // These counters accumulate the requested and missed blocks of unsampled requests. The totals are
+  // added to the next sampled request.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;

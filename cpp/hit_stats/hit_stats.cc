@@ -188,8 +188,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // Returns true if the key was evicted long ago. The prompt's other keys may have lost their
-  // eviction records since then, so this key's record is used to explain their misses too.
+  // Returns true if the key was evicted so long ago that the records of the prompt's other keys may
+  // have been overwritten. Only then is this key's record used to explain their misses.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -210,8 +210,9 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Estimate how much of the prompt was once stored. Old evictions are remembered only for sampled
-  // keys, so the boundary is only known to lie between two sampled keys. Use their midpoint.
+  // Old evictions are remembered only for sampled keys, so the end of the once-stored prefix must
+  // be estimated. Use the midpoint between the last sampled key with an old eviction record and the
+  // next sampled key.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -35,8 +35,8 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    // These counters hold the blocks requested and found by prefix matches. Lookups that engine
-    // adapters report themselves are counted separately.
+    // These count the blocks requested and found by prefix matches. They exclude the lookups that
+    // engine adapters count themselves and report later.
     std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
@@ -61,8 +61,9 @@ class HitStats {
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
   // Returns how long the statistics have been collected.
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
-  // Explains why the first key is missing. If `named_only` is true, eviction records without a
-  // namespace are ignored. A master creates such records for the blocks of a lost node.
+  // Explains why the first key is missing. If `named_only` is true, only eviction records with a
+  // known namespace are used. That excludes the blocks of lost nodes, whose namespace the master
+  // does not know.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
   // Adds an eviction record for a key whose namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);

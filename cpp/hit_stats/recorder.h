@@ -60,8 +60,7 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // The buffer's size limit is measured in keys. Each recorded request is charged this many extra
-  // keys to cover its fixed overhead.
+  // Each recorded prefix match counts as this many extra keys towards the buffer's size limit.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

@@ -9,7 +9,7 @@ bool Agent::prepare_stop(Nanos now) {
   Blocks& blocks = node.blocks();
   blocks.clock.next(now);
   blocks.replicas.remove_moved(node.replication().take_moved());
-  // An offline disk may still hold blocks, so assume that a restart could restore some.
+  // An offline disk may still hold blocks.
   return node.is_restoring() || tier->usage().devices_off > 0 ||
          !blocks.replicas.offers(Replicas::Scope::kAll, now).empty() ||
          !tier->wait_durable(now + kJournalTimeout);

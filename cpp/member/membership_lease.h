@@ -2,8 +2,8 @@
 // reply. While it is valid, the node is notified of every block that a client overwrites
 // (values/upsert_counter.h).
 //
-// Normally, a reply from any one master renews the lease. But a master that cannot reach etcd may
-// not know that the node was removed. In that case the node needs replies from all masters.
+// Normally, one master's reply renews the lease. A master that cannot reach etcd may not know that
+// the node was removed, so its reply counts only if all other masters also reply.
 // All methods are thread-safe.
 #pragma once
 

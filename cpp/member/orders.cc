@@ -78,7 +78,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
             {"why",
              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
     }
-    // This master is not the leader, so accept only the block copies that a client asked for.
+    // Copies that a client requested need no leader, so they are accepted from any master.
     std::erase_if(orders,
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;

@@ -47,9 +47,8 @@ class Orders {
   // Lists the node's blocks if a new replica scan needs them. This is slow on a large node.
   void list_blocks(Nanos now);
 
-  // Returns the drain's progress, and whether shutdown should keep waiting for the drain. Only a
-  // leading master can run a drain, so waiting is pointless unless one exists or is about to be
-  // elected.
+  // Returns the drain's progress, and whether shutdown should keep waiting for it. A drain needs a
+  // leader, so waiting ends if there is none and no election is expected.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:

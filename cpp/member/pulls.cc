@@ -6,8 +6,8 @@
 
 namespace kvstore {
 
-// Queues orders to copy blocks from other nodes. Urgent copies (hot blocks and client requests) go
-// ahead of background copies (re-replication and drains).
+// Copies of hot blocks and copies that a client requested are urgent, so they are queued ahead of
+// the background copies for re-replication and drains.
 void Pulls::add(std::vector<wire::Order> orders) {
   const auto can_wait = [](const Pull& pull) {
     return pull.order.reason <= wire::CopyReason::kDrain;
@@ -102,8 +102,8 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
     return {};
-  // Returns true if more space will soon be available, because the pool is still growing or
-  // evictions are waiting for SSD writes.
+  // Waiting for space helps only while the pool's pages are being faulted in or SSD writes are
+  // backlogged.
   const auto room_comes = [&] { return node_.populating() || node_.blocks().tier_index.behind(); };
   const bool later = room_comes();
   if (auto taken = node_.blocks().replicas.reserve(block, pull.asked_at)) {
@@ -127,8 +127,8 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that the key was recently removed and cannot be stored again yet. Report a failure,
-  // so that the master retries later. A drain cannot wait that long, so it skips the block.
+  // kMiss means that the key has a tombstone, so fail the copy and let the master retry. A drain
+  // cannot wait for the tombstone to expire, so it skips the block.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
@@ -154,8 +154,8 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
     paused_until_ = std::max(now + node_.replication().pace(bytes, now), pull.asked_at + of_source);
     if (pull.order.keys.empty()) return finish(pull);
   }
-  // Try each address of the source node twice, in case the local NIC is at fault. The first try
-  // uses the NIC chosen for that address, and the second lets the kernel pick.
+  // Each address of the source node is tried twice: first through the local NIC chosen for that
+  // address, and then through whichever NIC the kernel picks.
   const bool fails_over = end == End::kPathFailed && pull.has_other_paths() &&
                           ++pull.failovers < 2 * pull.order.paths.size();
   if (fails_over) ++path_turn_;

@@ -23,8 +23,8 @@ class Pulls {
 
   void add(std::vector<wire::Order> orders);
   void forget();  // Drops all orders and results when the leader changes.
-  // Returns the finished copy orders. Their blocks are already stored, so the node's next report to
-  // the master will list them.
+  // Returns the finished copy orders. The copied blocks are already committed, so they will appear
+  // in the node's next report.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 

@@ -27,8 +27,7 @@ class ReplicaScan {
     for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
                              (instructions.counts || bytes < kBatchBytes);) {
       wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
-      // Age zero marks a pinned block, so it is left unchanged.
-      if (next.age > 0) next.age += now - began_;
+      if (next.age > 0) next.age += now - began_;  // A pinned block's age stays zero.
       bytes += next.bytes;
     }
     delta->scan_ends = next_ == offers_.size();

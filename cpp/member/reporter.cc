@@ -175,8 +175,8 @@ void Reporter::begin_round(Nanos now) {
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // Keep the `restoring` flag set for one more round of reports after the restore ends. The master
-  // then knows all restored blocks by the time it sees the flag cleared.
+  // Keep reporting `restoring` for one round after the restore ends, so that the master has
+  // received all restored blocks when the flag turns false.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -286,8 +286,8 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // Old clients assume that only a node with a disk keeps its blocks across a restart. So a node
-    // whose DRAM pool survives restarts pretends to have an empty disk.
+    // Report a persistent DRAM pool as an empty disk. Old clients assume that only a node with a
+    // disk can keep blocks across a restart.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }

@@ -30,8 +30,8 @@ bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // The pin to release may not have been restored from the SSD yet. In that case, save the unpin
-    // request and repeat it after the restore.
+    // If the node is still restoring its persistent pins, save the unpin request and apply it again
+    // afterwards.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -98,8 +98,8 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
-// Omits the membership id if a master has recently confirmed this node's membership. A lagging
-// master might not know the id yet, assume that it has expired, and make the node drop its blocks.
+// Sends the membership id only if no master has confirmed this node recently. Otherwise a lagging
+// master could mistake the node for an expired member, and make it drop its blocks.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;

@@ -27,16 +27,16 @@ class Restoration {
   // Handles a master's reply, and returns true if the caller should now run advance(). `caught_up`
   // means that the master has sent every namespace clear and block removal that the node missed.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
-  // Records whether the master has durably stored this node's membership and any request to mark
-  // its disks as stale. Call this before on_reply(). Returns true if the caller should now run
+  // Notes whether the master has persisted this node's membership and its StaleMark
+  // (node/stale_mark.h). Call this before on_reply(). Returns true if the caller should now run
   // advance().
   bool on_registered(const wire::Reported& reply, Nanos now);
   // Fills in the membership ids of a Join request. They show a master that the node has been in
   // this cluster before, even if the master has since erased the node's record.
   void describe(wire::Join* join, Nanos now) const;
-  // Returns the id of this node's request to mark its disks as stale, or zero if there is none.
-  // Stale disks are wiped at the next restart, so that removed blocks cannot reappear
-  // (node/stale_mark.h).
+  // Returns the id of the StaleMark to report, or zero. A StaleMark asks the masters to have this
+  // node's disks emptied at its next restart (node/stale_mark.h). It does not affect the running
+  // process.
   uint64_t stale_mark();
   // Does the pending work, which may block on the SSD. Returns when to call it again.
   Nanos advance(Nanos now);

@@ -170,8 +170,8 @@ uint64_t Blocks::mean_block_bytes() const {
 // Returns how many bytes can be put before the node loses a block that the eviction plan wants to
 // keep.
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  // Puts cannot displace wanted blocks if evicted blocks move to an SSD, or if old, unwanted blocks
-  // can be evicted instead and no quota prevents it. In those cases, report unlimited space.
+  // There is no limit if evicted blocks move to an SSD. There is also none while old, unwanted
+  // blocks remain and no quota restricts their eviction.
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;

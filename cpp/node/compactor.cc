@@ -27,8 +27,8 @@ bool Compactor::free_frame(SizeClass size_class) {
   return false;
 }
 
-// Returns whether all blocks can be moved out of a memory frame. They must not be leased or pinned,
-// and must fit into the free space elsewhere, including any parts stored in other frames.
+// Returns whether all of a frame's blocks are idle and fit into free space elsewhere. Blocks that
+// extend beyond the frame need extra space.
 bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
   uint64_t outside = 0;
   for (const Pool::Occupant& occupant : occupants) {

@@ -1,6 +1,6 @@
-// Compactor frees a memory frame by moving its blocks elsewhere, so that the frame can hold blocks
-// of another size. Eviction alone is not enough with quotas, because the frame may contain other
-// tenants' blocks, which must stay.
+// Compactor frees a frame for another size class by moving its blocks into free slots elsewhere.
+// Quotas make this necessary: evicting one tenant's blocks leaves holes between other tenants'
+// blocks, which must stay.
 // Threads: any. The class has no thread of its own and never waits.
 #pragma once
 

@@ -16,10 +16,9 @@ class EvictionHints {
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
   using Spaces = std::vector<const Namespace*>;
-  // Applies an eviction hint to a block, and returns whether the node holds the block.
-  // `retain`: true to keep the block, false to evict it first, nullopt to change nothing.
-  // `demoted`: the result of spaces().
-  // `place`: the hint's index in its batch.
+  // Marks a block as retained or evict-first, and returns whether the node holds it. If `retain` is
+  // nullopt, only checks for the block. Pass the result of spaces() as `demoted`, and the hint's
+  // index in its batch as `place`.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

@@ -4,12 +4,13 @@ namespace kvstore {
 namespace {
 
 // The evictor keeps some slots of each block size free, so that puts need not wait. Free slots
-// waste cache space, so by default the smallest of the three limits below applies.
+// cache nothing, so by default this reserve is capped at 64 MiB, 256 slots, and 1/16 of the blocks
+// of that size.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// If only blocks worth keeping are left, background eviction pauses, because better victims may
-// soon be identified. It resumes when the free slots fall to 1/4 of their target.
+// Background eviction spares the blocks that the eviction plan wants to keep until the free slots
+// fall to 1/4 of their target. This gives delayed eviction hints time to arrive.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -43,8 +44,7 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
 std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
                                                       const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // Quotas are enforced only when space is short, so skip the quota check if there is room to
-  // spare.
+  // Quotas are enforced only when space is short, so any tenant may take a surplus free slot.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
       unreserved_bytes() >= length &&
@@ -81,14 +81,14 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // Take a memory frame from another size class, but only if that evicts nothing newer than this
-  // class's oldest block.
+  // Take a frame from another size class only if every block in that frame is older than the oldest
+  // block of the class that needs space.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
   if (evict_one({limits.stamp, nullptr, own}, limits)) return true;
-  // If the oldest block must wait for the SSD to catch up on writes, give up for now, because the
-  // alternative is to evict a newer block.
+  // If the oldest block cannot be demoted yet because the SSD has a write backlog, give up for now
+  // rather than evict a newer block.
   if (!limits.unwritten && tier_index_.behind()) return false;
   // The caller forbids dropping blocks, and the SSD refused to take the victim, so give up.
   if (limits.only_demotes && own_oldest != kNoStamp) return false;
@@ -151,8 +151,8 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Empties the least recently used memory frame of another size class. All of the frame's blocks
-// will be evicted, so a frame counts as old only if even its newest block is old.
+// Empties the least recently used frame of another size class. Frames are ranked by their newest
+// block, because an old block often shares its frame with freshly written ones.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
   // Several frames are tried, since a candidate may be in use or have just been accessed.
   constexpr size_t kTries = 16;
@@ -161,8 +161,8 @@ bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // A large block can span several frames. Limit the eviction to old blocks, so that emptying
-    // this frame does not evict a recently used block that only overlaps it.
+    // Evict nothing newer than the frame's own access time. This spares a recently used block that
+    // extends into the frame from another one.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
@@ -263,8 +263,8 @@ bool Evictor::evict_batch(const Shape& shape) {
   return gone > 0;
 }
 
-// To free slots of one size, older blocks of other sizes are evicted first. Otherwise fresh blocks
-// could be evicted while much older ones stay cached.
+// Older blocks of other size classes are evicted first. Otherwise a size class that has only new
+// blocks would have to evict data that was just put.
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
@@ -272,8 +272,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD tier, evicted blocks are lost. So while enough slots are free, do not evict
-      // blocks that the adaptive policy wants to keep.
+      // Without an SSD tier, evicted blocks are lost. While enough slots are free, it is better to
+      // wait for more eviction hints than to evict a block that the plan wants to keep.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -296,8 +296,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// Returns the free space, excluding the slots that the evictor keeps in reserve. Returns zero once
-// the node is evicting, because the pool is then effectively full.
+// Returns the free space beyond the evictor's reserve. A node that has started evicting reports
+// zero, because only fragments are left.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

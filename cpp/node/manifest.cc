@@ -16,8 +16,7 @@ namespace {
 constexpr uint64_t kManifestMagic = 0x316C'6F6F'7076'6B00;
 constexpr uint32_t kManifestFormat = 1;
 
-// Every version of the manifest format must begin with `magic`, `format` and `claimed`, so that any
-// release can read those fields.
+// Every version of the manifest format must begin with `magic`, `format` and `claimed`.
 struct ManifestStart {
   uint64_t magic = kManifestMagic;
   uint32_t format = kManifestFormat;

@@ -118,8 +118,8 @@ Node::~Node() {
 }
 
 void Node::stop() {
-  // When a node crashes, its clients free the shared memory pool. This is an orderly shutdown, so
-  // tell the clients not to free it.
+  // Clients free the shared pool's memory when they see the node crash. This stop is not a crash,
+  // so tell them to leave the memory alone.
   keep_pages_after_death();
   {
     const std::lock_guard lock(mutex_);
@@ -168,8 +168,8 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
 // the SSD's journal. If the journal is too slow, it asks the masters to mark the disks as stale, so
 // that a restart wipes them (stale_mark.h).
 bool Node::make_removals_last(Nanos timeout) {
-  // Without a working disk there is nothing to wait for. A failed disk may still hold removed
-  // blocks, which is safe only if the masters can mark that disk as stale.
+  // Failed disks can be ignored if the masters will detect their outdated contents when they
+  // return.
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
@@ -414,8 +414,8 @@ void Node::scrub_in_background() {
   }
 }
 
-// Revokes expired leases, and returns what else may free space soon: the slots of unfinished puts,
-// and the next lease expiry. A put uses the result to decide whether to keep waiting.
+// Revokes expired leases. Then returns the number of slots in unfinished puts and the next lease
+// expiry, which tell a waiting put whether more space may be freed.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -444,8 +444,8 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put is giving up, so its slots will soon be free. Stop counting them as held by a
-    // waiting put, so that the other puts do not give up too.
+    // This put is giving up. Subtract its slots from the total held by waiting puts, so that the
+    // other puts expect them to be freed and keep waiting.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }

@@ -33,9 +33,9 @@ class Node {
 
   // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // Invalidates a namespace's blocks by raising its version to `to`. Some namespaces use the
-  // version to count upserts (values/upsert_counter.h). If that count skips a number, the node has
-  // missed an upsert, so it drops the objects that may be stale.
+  // Invalidates a namespace's blocks by raising its version to `to`. Versions also serve as upsert
+  // counters (values/upsert_counter.h). A gap in such a counter means that the node missed an
+  // upsert, so it drops the objects that may be stale.
   uint32_t clear(Namespace& space, uint32_t to);
   // Opens a client session. Returns null if the node already has too many namespaces, or too many
   // distinct values of `part_bytes` (the bytes per checksum).
@@ -229,9 +229,9 @@ class RoomWait {
   RoomWait& operator=(const RoomWait&) = delete;
 
   void attempt() { frees_ = node_.frees(); }
-  // Returns true if the put should give up, because no running operation can free space. If several
-  // puts wait for each other's slots, the last one to call gives up, which breaks the deadlock.
-  // `own` is the number of slots that this put holds.
+  // Returns true if the put should stop waiting, because nothing in progress can free space. If
+  // puts deadlock on each other's slots, the last caller gets true. The `own` argument is the
+  // number of slots that this put holds.
   bool useless(uint64_t own);
   // Returns true once the put has waited too long for the SSD to catch up on writes. From then on,
   // the put evicts blocks without copying them to the SSD.

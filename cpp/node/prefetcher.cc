@@ -3,8 +3,7 @@
 namespace kvstore {
 namespace {
 
-// Prefetched blocks that nobody has read yet may fill at most 1/4 of the pool, so that prefetching
-// cannot flush the cache. One batch may fill 1/16.
+// Unread prefetched blocks may fill 1/4 of the pool, and a single batch 1/16.
 constexpr uint64_t kPrefetchedShare = 4, kPrefetchBatchShare = 16;
 constexpr uint64_t kPrefetchBatchBytes = uint64_t{64} << 20;
 // The timeout is short, because a stuck prefetch delays every get that needs the same blocks.
@@ -87,8 +86,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Refreshes the whole prompt's access times after a prefetch. Otherwise LRU would evict the start
-// of the prompt before its end, and the remaining blocks would be useless.
+// Refreshes the whole prompt's access times after a prefetch. Otherwise LRU would evict its first
+// blocks first, which would make the rest useless.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {

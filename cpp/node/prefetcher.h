@@ -33,8 +33,7 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    // A request's last batch holds all of the request's keys here, so that the whole prompt's
-    // access times can be refreshed at the end.
+    // The last batch of a request carries all of the request's keys here. Other batches carry none.
     std::vector<BlockKey> chain{};
   };
   void run();

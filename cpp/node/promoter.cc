@@ -196,8 +196,7 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
-      // Make room by releasing a later block of the same prompt. That block is useless anyway
-      // unless the current block is loaded.
+      // Let a later block of the prompt be evicted, since it is useless without this one.
       blocks_.table.release(leases->entries.back());
       leases->entries.pop_back();
     } else {

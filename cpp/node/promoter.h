@@ -39,7 +39,7 @@ class Promoter {
   // keeps reading the remaining blocks meanwhile.
   using OnRead = std::function<void(size_t item, const Found&)>;
   // Copies blocks from SSD to DRAM until space or time runs out. If the `run` flag is set, stops at
-  // the first miss. Reads nothing if it would have to read several blocks that total more than
+  // the first miss. A read of several blocks is skipped entirely if it exceeds
   // `limits.ssd_bytes_max`.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});

@@ -6,12 +6,11 @@
 namespace kvstore {
 namespace {
 
-// A prompt's protection from eviction ends once later puts have written 1/32 of the pool
-// (policy/grace.h). Long prompts are refreshed twice as often, so that their protection does not
-// lapse.
+// A long prompt's access times are refreshed each time 1/64 of the pool has been written. That is
+// often enough to renew its protection from eviction, which lasts for 1/32 (policy/grace.h).
 constexpr uint64_t kStaleShare = 64;
-// A long prompt's access times are refreshed after the node has handled a certain number of bytes.
-// Reads evict nothing, so eight bytes read count as one byte written.
+// Access times are refreshed after a certain amount of traffic. Reads evict nothing, so they get
+// only 1/8 of the weight of writes.
 constexpr uint64_t kUsesPerPut = 8;
 
 // Returns the limit on the total number of keys in registered prefixes. Each key takes 34 to 68

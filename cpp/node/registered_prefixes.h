@@ -57,8 +57,8 @@ class RegisteredPrefixes {
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Records that `blocks` blocks were accessed. Every access moves the other blocks closer to LRU
-  // eviction, so this count determines when long prompts need their access times refreshed.
+  // Counts accesses to `blocks` blocks as traffic. Traffic pushes prefixes towards LRU eviction, so
+  // it determines when they need refreshing.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 

@@ -135,8 +135,8 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // The sender reports how long ago the block was put. Subtract that age from the time of our
-  // request, not of the reply, so that network delay cannot make the put look more recent.
+  // Convert the put's age, as reported by the sender, to a local time. Counting back from
+  // `asked_at` ensures that network delay cannot make the put look newer than it is.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

@@ -17,8 +17,8 @@ namespace kvstore {
 
 class ReplicationState {
  public:
-  // A block is hot if one remote host reads it kHotReads times within a time window. It is also hot
-  // if all remote hosts together read it kBusyReads times.
+  // A block becomes hot after kHotReads reads from one remote host, or kBusyReads reads from all
+  // remote hosts together, within one time window.
   static constexpr uint32_t kHotReads = 4, kBusyReads = 16;
 
   // Marks the node as a cluster member and sets its copy rate limit, where zero means unlimited.

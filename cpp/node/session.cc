@@ -20,9 +20,9 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // LRU must not evict a prompt's prefix before its new blocks, so a put refreshes the prefix's
-  // access times. That is too slow for a long prefix, so in that case the new blocks get the
-  // prefix's older access time instead (registered_prefixes.h).
+  // A put refreshes its prefix's access times, first block first, so that LRU does not evict the
+  // prefix before the new blocks. For a long prefix that is too slow, so the new blocks inherit the
+  // prefix's access time instead (registered_prefixes.h).
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -130,8 +130,8 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// If the node does not know the prefix that this message extends, it replies with known = false.
-// The client must then resend the prefix from its first block.
+// If the message continues an unknown prefix, the reply has `known` set to false. Later replies do
+// too, until the client resends the prefix from its first block.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -402,8 +402,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // num_needs counts the zero-copy views that need the pool's memory even if the node dies. A
-  // client may still be reading a revoked view, so do not decrement the count for one.
+  // A client may still be reading a revoked zero-copy view, so leave that view counted in
+  // num_needs. A nonzero count keeps the pool's memory allocated if the node dies.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -447,8 +447,7 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // Mark the other session's leases as being read, so that it cannot release them while this
-  // session duplicates them.
+  // Start a read, so that the other session cannot release the leases while they are being copied.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;

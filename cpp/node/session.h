@@ -34,8 +34,7 @@ struct SessionLimits {
   Nanos lease = NodeOptions{}.lease_ns;
   Nanos grant = NodeOptions{}.grant_ns;
   uint64_t view_bytes_max = 0;
-  // Limits the bytes that a session's timed-out puts may hold. Beyond the limit its new puts are
-  // refused, so that a stuck client cannot fill the pool.
+  // If a session's timed-out puts still hold more than this many bytes, its new puts get no slots.
   uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
@@ -91,9 +90,9 @@ class Session {
   // write.
   bool begin_write(GrantBatch& batch);
   bool end_write(GrantBatch& batch);  // Returns true if this freed an aborted put's slots.
-  // Stops further writes to a put, and returns the put. If a write is still running, sets
-  // `*written` to false, and the put is aborted when that write ends. An unknown id returns null
-  // and is remembered, so that the put is refused if it arrives late.
+  // Closes a put to further writes, and returns it. If a write is still running, sets `*written` to
+  // false and aborts the put after that write. For an unknown id, returns null and refuses any
+  // later put with that id.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
@@ -110,9 +109,9 @@ class Session {
   // Ends a read. Returns true if this completes a release() that was waiting for the read.
   bool end_read(LeaseBatch& batch);
   Released release(LeaseBatch& batch);
-  // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended,
-  // or if views would exceed view_bytes_max. The `guess` flag marks a speculative read, for which
-  // the limit is halved.
+  // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended
+  // or view_bytes_max would be exceeded. Speculative views (`guess`) may use only half of that
+  // limit.
   bool make_view(LeaseBatch& batch, bool guess = false);
   // Returns a ticket with which another process can read these blocks. A new ticket gets the id
   // `name`, or a random id if `name` is zero.

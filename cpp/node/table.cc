@@ -100,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // A full SSD may accept only blocks that have been reused. Mark blocks copied from other nodes as
-  // reused, so that a popular block is not refused just because it is new to this node.
+  // Mark replicas from other nodes as reused, because a full SSD may admit only reused blocks.
+  // Otherwise a popular block could be refused there just because it changed nodes.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -181,8 +181,8 @@ bool BlockTable::touch(const BlockName& name, Stamp stamp, bool used) {
   }
   note_use(stripe, id, stamp);
   order_.touch(stripe, id, stamp, used);
-  // Cluster clients send a touch instead of a put when the block is already stored. So protect the
-  // block from eviction briefly, as a put would.
+  // Briefly protect the block from eviction, as a put would. Cluster clients send a touch instead
+  // of a put when the block is already stored.
   used ? planned_.protect(stripe, id) : planned_.protect_prefix(stripe, id);
   return true;
 }
@@ -333,8 +333,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// Unpins and removals are recorded in the same tombstone table. An unpin inverts the bits of the
-// block's hash, so that it is not mistaken for a removal.
+// The unpin's tombstone uses the inverted fingerprint as its key, so that it is not mistaken for a
+// removal of the block.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -490,8 +490,7 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    // If the adaptive policy chose to drop the block from both DRAM and SSD, report an SSD
-    // eviction. Otherwise the block was lost because the SSD refused it.
+    // The eviction plan treats DRAM and SSD as one cache, so its victims count as SSD evictions.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;

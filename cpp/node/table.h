@@ -48,9 +48,8 @@ struct Committing {
   uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
   // For a replica from another node, holds the BatchClock time at which the copy was requested.
   uint64_t copied_at = 0;
-  // Holds the BatchClock time of the client's put, which shows whether the put came after a removal
-  // of the same key. It is normally zero for a replica, and set only if the key was recently
-  // removed and put again.
+  // Holds the BatchClock time of the client's put, for comparison with recent removals of the key.
+  // A replica has zero here unless its key was recently removed and put again.
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
   // In a warm restart, true if the previous process saw the block being reused.

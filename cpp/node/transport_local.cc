@@ -16,8 +16,8 @@ constexpr Nanos kCopyShare = 4;
 // A waiting put checks for Ctrl-C at this interval, because a signal does not wake it.
 constexpr Nanos kInterruptPoll = 100 * kMillisecond;
 
-// Returns whether a get may answer "retry later" for blocks that are on SSD. A retry is pointless
-// if pinned blocks fill all of DRAM, because nothing can be loaded.
+// Returns whether a get may tell the client to retry the blocks that are on SSD. A retry is
+// pointless if pinned blocks fill all of DRAM, because nothing can be loaded.
 bool may_defer(Node& node, const CallLimits& limits) {
   if (limits.ssd_bytes_max != UINT64_MAX) return limits.defers();
   const uint64_t pinned = node.blocks().quotas.num_pinned();
@@ -169,10 +169,8 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   // Lists the blocks that were copied out early, while the SSD was reading the next ones.
   std::vector<std::pair<size_t, EntryRef>> copied;
   const auto on_read = [&](size_t item, const Found& block) {
-    // This fast path skips strided ranges, oversized blocks and GPU targets. read() handles them
-    // later.
     if (range.stride != 0 || block.length > blocks[item].bytes() || gpu_of(blocks) != nullptr)
-      return;
+      return;  // Strided ranges, oversized blocks and GPU targets are left to read().
     MemoryCursor target(blocks[item], 0);
     for (const auto piece : block.pieces(node_->segment().data()))
       target.scatter(piece.data(), piece.size());
@@ -381,8 +379,7 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  // These operations record a timestamp, so they need the current time. A touch records an access
-  // time, and a removal or unpin records a tombstone.
+  // Touches need the current time as an access time. Removals and unpins need it for tombstones.
   const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||

@@ -30,7 +30,7 @@ class LocalTransport final : public Transport {
   std::string reason() const override { return {}; }
   std::vector<PathReport> paths() override { return {}; }
   bool local() const override { return true; }
-  // With an SSD tier, any call may wait for a disk, so calls do not count as quick.
+  // Calls are quick only without an SSD tier, since they may otherwise wait for a disk.
   bool quick() const override { return node_->tier() == nullptr; }
   uint32_t version() override { return session_->space().version.load(); }
   uint64_t pool_bytes() override { return node_->segment().bytes(); }

@@ -7,8 +7,8 @@
 namespace kvstore {
 namespace {
 
-// Each thread restores this many blocks per batch. The mutex is released between batches, so that
-// clients that remove blocks do not wait long.
+// The mutex is released after this many blocks per thread, so that a restore does not hold up
+// clients' removals for long.
 constexpr size_t kSettledAtOnce = 1024;
 
 }  // namespace
@@ -208,9 +208,8 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // Finish any pending restore, so that its blocks are passed on to the next process. Some may have
-  // been removed from the cluster meanwhile. That is safe, because the next process checks with a
-  // master before serving them.
+  // Finish any pending restore, so that its blocks are included in the new manifest. This is safe
+  // without a master's approval, because the next process asks for approval before serving them.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

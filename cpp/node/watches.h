@@ -16,8 +16,7 @@ class Watches {
     std::vector<BlockKey> keys;
   };
   // Watches a namespace for changes until the returned object is destroyed. Returns null if there
-  // are too many watchers. Passing that null to take() is safe: it reports that any key may have
-  // changed.
+  // are too many watchers. take(nullptr) is valid, and always asks for a full resync.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);

@@ -9,8 +9,8 @@ constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
 // A class of prompts needs this many samples before its own reuse rate is trusted. Until then, the
 // estimate comes mostly from similar classes.
 constexpr double kPriorTurns = 4;
-// The reuse statistics decay with a half-life measured in prompts. The half-life is the number of
-// prompts in the cache, but at least this value.
+// The reuse statistics decay with a half-life of at least this many prompts. A larger cache uses
+// the number of prompts that it holds.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
 // A prefix with at least this many different continuations, such as a system prompt, counts as
@@ -116,8 +116,8 @@ void AdaptivePolicy::add_ghost(uint64_t name, Wait wait) {
 
 // ---- prompts -----------------------------------------------------------------------------------
 
-// A long prompt may arrive in several calls, each repeating the earlier blocks. Those calls belong
-// to one request, so the repeated blocks do not count as reused.
+// A long prompt may arrive in several calls, each with a longer prefix. The overlap between those
+// calls does not count as reuse.
 void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks now,
                          bool needs_tail) {
   now_ = now;

@@ -80,8 +80,8 @@ class AdaptivePolicy {
     // Groups the evictable blocks by their ReuseModel class. A group may be empty.
     std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // A partly evicted prompt is useless to a sliding-window model, so the rest of it is evicted
-    // too. This field holds the access time and id of that prompt's next block to evict.
+    // Holds the access time and id of the next block in a prompt that is being evicted whole.
+    // Sliding-window models need this, because a truncated prompt gives them no hit.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {

@@ -44,8 +44,7 @@ class Grace {
       for (const EntryRef entry : std::exchange(held_by_latest_, {})) release(entry, latest_);
       latest_ = next();
     }
-    // Merge puts that wrote no data into one record per second, so that they cannot grow the queue
-    // without bound.
+    // Puts that wrote no data are merged into at most one record per second.
     if (Put& put = puts_.back(); size > 0 || batch >= put.batch + kSecond) {
       puts_.push_back({batch, 0, {}});
       put.batch = batch;

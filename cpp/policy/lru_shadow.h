@@ -26,7 +26,7 @@ class LruShadow {
     }
   }
   // Removes one block that was last accessed at `since`, and returns false if there is none. Call
-  // this in prompt order, because LRU keeps the first blocks of a partly evicted prompt.
+  // this in prompt order, so that the hits of a partly evicted prompt go to its first blocks.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;

@@ -3,12 +3,11 @@
 namespace kvstore {
 namespace {
 
-// Eviction decisions take time to reach the nodes, so these fractions of DRAM and SSD are marked
-// for eviction in advance. The SSD's fraction is larger, because it frees whole regions at a time.
+// The plan picks victims in advance for these fractions of DRAM and SSD, because its hints take
+// time to reach the nodes. The SSD needs more, since it frees whole regions at a time.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// If the nodes run out of blocks marked for eviction, more are marked in advance, up to an extra
-// 1/8 of the cache. The extra amount decays while the cache's contents are replaced kShortfallFills
-// times.
+// If the nodes run out of victims, the plan picks more in advance, up to an extra kShortfallMax of
+// the cache. This margin decays over kShortfallFills turnovers of the cache.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -120,8 +119,8 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
 // measured while it is the active policy, and simulated otherwise.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // Tenants share one simulated LRU cache, but a tenant that reaches its quota gets its own. Its
-  // blocks may then be in either cache, so search both.
+  // A tenant moves from the shared LRU simulation to its own when it reaches its quota. Its blocks
+  // may be in either one, so both are searched.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -185,14 +184,13 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// Records that a node evicted a block. If the block was meant to be kept, the node must have run
-// out of blocks marked for eviction, so more will be marked in advance.
+// Records that the cache evicted a block. Losing a block that the plan wanted to keep means that
+// victims ran out, so the plan will pick more of them in advance.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
-  // If a wanted block was evicted, mark more blocks for eviction in advance. Skip this if a prompt
-  // was simply too long for the cache, since marking more would not help.
+  // Ignore losses caused by a prompt too long for the cache, since more victims would not help.
   if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }

@@ -35,11 +35,10 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
-// The length_aware policy evicts the ends of long prompts sooner. It treats block i of a prompt as
-// if its last access were i * kBatchesPerBlock requests earlier.
+// The length_aware policy evicts the ends of long prompts sooner. It adds a penalty to each block's
+// age: the block's index in the prompt times this many requests.
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// A cluster measures block ages in microseconds, so there the length_aware policy treats each block
-// as 100 ms older than the one before it in the prompt.
+// This is the length_aware policy's age penalty per block in a cluster, in microseconds.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
 // The access clock starts at this value, so that the length_aware policy can subtract from any
 // access time without underflow.
@@ -68,8 +67,8 @@ class PolicyRule {
   std::atomic<int64_t> held_[kNumClasses + 1][2] = {};
   std::atomic<int64_t> all_held_{0};
   std::atomic<int64_t> gone_{0};
-  // The 2q policy numbers its evictions, and remembers only the recent ones. This is the number of
-  // the last eviction that it has forgotten.
+  // The 2q policy keeps a bounded history of evictions. Those with a sequence number up to this
+  // value have left the history.
   std::atomic<int64_t> forgotten_{0};
 };
 
@@ -125,9 +124,9 @@ class Policy {
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // An Anchor remembers where a long prompt's previous block was inserted into the LRU list, so
-  // that the next block needs no search. Such blocks belong in the middle of the list, because they
-  // inherit the prompt's old access time (node/registered_prefixes.h).
+  // An Anchor remembers where a long prompt's previous block was inserted into the LRU list.
+  // Appended blocks inherit the prompt's old access time (node/registered_prefixes.h), so finding
+  // their position would otherwise take a slow search.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;

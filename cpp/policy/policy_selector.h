@@ -1,12 +1,13 @@
 // PolicySelector decides whether the adaptive plan or LRU is the active policy, by comparing their
 // hits on each prompt.
 //
-// The inactive policy takes over once its simulated hits are far enough ahead (a CUSUM test). The
-// required lead is large, so that a few lucky prompts cannot cause a switch.
+// The inactive policy takes over once it has accumulated enough extra hits (a CUSUM test). To
+// filter out noise, the extra hits must exceed both a fraction of the cache's capacity and several
+// whole prompts.
 //
-// The adaptive policy stays active only while it beats LRU by a safety margin, because bad
-// evictions show up as misses only much later. The margin is larger when many new blocks arrive, or
-// when its recent lead was large.
+// The eviction plan must beat LRU by a margin to stay active, because bad evictions show up as
+// misses only much later. The margin grows with the number of new blocks and with the plan's recent
+// advantage.
 // Threads: one at a time.
 #pragma once
 
@@ -43,8 +44,8 @@ class PolicySelector {
  private:
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // Hit counts are averaged over the last kRecentPrompts prompts. For a large cache, the window is
-  // extended until its traffic would fill the cache kRecentFills times.
+  // Hit counts are averaged over a window of kRecentPrompts prompts or kRecentFills turnovers of
+  // the cache, whichever is longer.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
   Blocks recent_;  // These totals decay exponentially.
   // Both sums count how many more hits the inactive policy got than the active one. The first is in

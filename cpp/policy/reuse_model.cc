@@ -14,8 +14,8 @@ constexpr Ticks kCohortShare = 16;
 // A reuse rate below 1 in 1000 is treated as zero, because it could come from hash collisions in
 // the table of evicted blocks (ghosts.h).
 constexpr double kNoiseShare = 1000;
-// Expected hits on old blocks are discounted by 20% for each doubling of age. When two blocks score
-// about the same, the older one is therefore evicted, as in LRU.
+// Expected hits on old blocks are discounted by 20% for each doubling of age. This breaks near-ties
+// in LRU order, so that noise does not pick the victim.
 constexpr double kDiscountPerBin = 0.946;
 // Each reuse rate is smoothed over this many age bins on either side.
 constexpr unsigned kSmoothBins = 3;
@@ -31,8 +31,8 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
-// Adds a block as if it had been accessed at the earlier time `since`. end_wait() removes such
-// blocks, so calling it with a count of -1 adds one.
+// Adds a block with the backdated access time `since`. This is the exact inverse of removing such a
+// block, so it calls end_wait() with a count of -1.
 void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
@@ -111,8 +111,8 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
 // assumes that a block is kept for whatever duration maximises that density.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // For one block in this age range, `hits` is the expected number of hits and `ticks` the
-    // expected time in the cache. `worth` is like `hits`, but gives late hits less weight.
+    // These are a block's expected values within the age range. `worth` is `hits` discounted by
+    // age, and `ticks` is the time spent in the cache.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

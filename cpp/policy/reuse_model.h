@@ -1,9 +1,9 @@
 // ReuseModel learns how soon the blocks of each class are reused. From that it derives their hit
 // density: the hits that a block of a given age is expected to get per tick in the cache.
 //
-// A *wait* is the time between two accesses of a block. The reuse rate at a given age is the number
-// of reuses at that age, divided by the total time that blocks spent at that age. Blocks that are
-// still waiting count too, so the estimate is unbiased.
+// A *wait* is the time between two accesses of a block, cached or not. For each class and age, the
+// reuse rate is the number of reuses divided by the total time waited. This is a hazard rate, so
+// unfinished waits do not bias it.
 // Threads: one at a time.
 #pragma once
 
@@ -23,8 +23,7 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // Similar block classes form groups of this size, so that a class with few samples can use its
-  // group's statistics.
+  // Each group has this many block classes. A class with few samples uses its group's statistics.
   static constexpr unsigned kGroupClasses = 6;
 
   // Starts timing the wait for these blocks' next access. REQUIRES: `since` never decreases.

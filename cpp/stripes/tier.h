@@ -94,8 +94,8 @@ class Tier {
   // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
   // the block has been accessed since it was chosen.
   virtual bool evicts(TierRef) const { return true; }
-  // Erases a block and returns its length, or 0 if the block was not stored. If `persisted` is
-  // true, the erasure is not written to the journal. Use that for evicted or invalidated blocks.
+  // Erases a block and returns its length, or 0 if the block was not stored. Set the `persisted`
+  // flag to skip the journal entry, which evicted or invalidated blocks do not need.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.

@@ -26,7 +26,7 @@ PORT: Final = 7400
 SOCKET_PATH_BYTES_MAX: Final = 107  # Linux's sockaddr_un limits a socket path to this length.
 PATHS_MAX: Final = 16
 COPY_RATE_MIN: Final = 1 << 20
-# A warm restart must finish before the master gives up on the node, by default after this time.
+# A warm restart must finish within the master's default timeout for an absent node.
 KEEP_POOL_S_MAX: Final = 600.0
 LOG_FORMATS: Final = ("text", "json")
 

@@ -119,7 +119,7 @@ def run_node(
             if not until_eof:
                 notify_ready(environment, log)
             reason = _serve(node, server, log, signals, until_eof)
-        # An outdated disk may hold deleted blocks, so do not keep or copy this node's blocks.
+        # An outdated disk may hold removed blocks, so it rules out a warm restart or a drain.
         outdated = [node.ssd_folders()[disk] for disk in server.outdated_disks()]
         stays = reason == "SIGTERM" and not outdated and not server.pool_state()["draining"]
         holder = holder if holder and stays and _reach(holder, options, log) else None
