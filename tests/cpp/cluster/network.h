@@ -7,6 +7,7 @@
 #include "cluster/scheduler.h"
 #include "server/service.h"
 #include "stripes/stripe.h"
+#include "wire/wire_tenants.h"
 
 namespace kvstore::sim {
 
