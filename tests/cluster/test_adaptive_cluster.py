@@ -16,6 +16,8 @@ import kvstore
 NODES = 4
 AGENTS, PROMPT_BLOCKS = 16, 50
 FRESH = 10**9  # No agent uses block ids this large.
+# The policy learns reuse times from the clock, so load from other tests lowers its hit ratio.
+RUNS_ALONE = pytest.mark.deadline
 
 
 @pytest.fixture
@@ -51,7 +53,7 @@ def assert_consistent(pool):
     store.audit()
 
 
-@pytest.mark.slow
+@RUNS_ALONE
 @pytest.mark.parametrize(("policy", "least", "most"), [("lru", 0, 0.1), ("adaptive", 0.25, 1)])
 def test_agents_that_do_not_fit_hit(pool, policy, least, most):
     start(pool, [policy] * NODES)
@@ -59,7 +61,7 @@ def test_agents_that_do_not_fit_hit(pool, policy, least, most):
     assert_consistent(pool)
 
 
-@pytest.mark.slow
+@RUNS_ALONE
 def test_a_request_that_a_router_matches_first_counts_once(pool):
     start(pool)
     ranks = engine(pool)
