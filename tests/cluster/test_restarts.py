@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 from builders import same_package
 from fake_systemd import FakeFdStore
-from nodes import MIB, Holder, NodeProcess, until
+from nodes import MIB, Holder, NodeProcess, open_files, until
 from pool import CHAIN_BLOCKS, SPEC, Pool, keys_of, put, read
 from releases import LATEST, package_of
 
@@ -285,9 +285,7 @@ def test_an_unclaimed_pool_is_freed_and_the_holder_outlives_bad_peers(tmp_path, 
             socket.send_fds(peer, [message], [peer.fileno()] * 2)
     assert holder_at(holder.path, {}).claim() == []
     assert not any(
-        "memfd" in str(fd.readlink())
-        for fd in Path(f"/proc/{holder.pid}/fd").glob("[3-5]")
-        if fd.exists()
+        "memfd" in target for fd, target in open_files(holder.pid).items() if 3 <= int(fd.name) <= 5
     )
 
 

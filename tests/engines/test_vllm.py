@@ -1,7 +1,6 @@
 """Tests that real vLLM on a real node generates the same tokens despite cache hits and faults."""
 
 import mmap
-import os
 import re
 import subprocess
 import threading
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from nodes import MasterProcess, NodeProcess, until
+from nodes import MasterProcess, NodeProcess, open_files, until
 from vllm_engine import (
     MIB,
     NEEDS_VLLM,
@@ -31,8 +30,8 @@ RELEASED = "8dadf6c"
 
 def spoil(pid):
     """Changes a byte of one block in a node's memory, as failing memory would."""
-    for entry in Path(f"/proc/{pid}/fd").iterdir():
-        if "kvstore-data" in os.readlink(entry):
+    for entry, target in open_files(pid).items():
+        if "kvstore-data" in target:
             with entry.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
                 memory[int(np.frombuffer(memory, np.uint8).astype(bool).argmax())] ^= 1
                 return

@@ -25,6 +25,7 @@ from builders import (
     run_python,
     same_package,
 )
+from nodes import open_files
 
 import kvstore
 
@@ -208,7 +209,7 @@ time.sleep(60)
         assert child.stdout.readline() == b"ready\n"
         folder = Path(f"/proc/{child.pid}")
         rows = [line.split() for line in (folder / "maps").read_text().splitlines()]
-        files = [os.readlink(link) for link in (folder / "fd").iterdir()]
+        files = list(open_files(child.pid).values())
         children = (folder / f"task/{child.pid}/children").read_text()
         child.kill()
     assert {row[5].split(":")[0] for row in rows if row[1] == "rw-s"} == {"/memfd"}
@@ -219,8 +220,7 @@ time.sleep(60)
 @pytest.mark.parametrize("how", ["fork", "subprocess"])
 def test_descriptors_do_not_reach_children(how: str) -> None:
     def descriptors(pid: int | str) -> set[str]:
-        folder = Path(f"/proc/{pid}/fd")
-        return {os.readlink(entry) for entry in folder.iterdir() if entry.exists()}
+        return set(open_files(pid).values())
 
     with opened() as store:
         store.event_fd()

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from nodes import NodeProcess, until
+from nodes import NodeProcess, open_files, until
 
 import kvstore
 from kvstore import _core
@@ -272,7 +272,7 @@ def test_a_servers_threads_follow_its_cpus_and_disks(cpus, disks, threads):
 def test_a_node_has_fewer_threads_on_fewer_cpus(tmp_path):
     def loops(some):
         with NodeProcess(tmp_path, host=["taskset", "-c", ",".join(map(str, some))]) as node:
-            links = [os.readlink(each) for each in Path(f"/proc/{node.pid}/fd").iterdir()]
+            links = list(open_files(node.pid).values())
         return links.count("anon_inode:[eventpoll]")
 
     cpus = sorted(os.sched_getaffinity(0))

@@ -12,7 +12,7 @@ import subprocess
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,15 @@ def until(condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
     while not condition():
         assert time.monotonic() < deadline, "waited in vain"
         time.sleep(0.002)
+
+
+def open_files(pid: int | str) -> dict[Path, str]:
+    """Returns the target of each of a process's descriptors, except those that close meanwhile."""
+    targets = {}
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets[link] = os.readlink(link)
+    return targets
 
 
 class TookTooLong(AssertionError):

@@ -3,7 +3,6 @@
 tests/field-reports.md lists them all. This file has those that fit no other test file.
 """
 
-import os
 import pickle
 import random
 import re
@@ -27,6 +26,7 @@ from nodes import (
     assert_within,
     connected,
     in_time,
+    open_files,
     until,
 )
 from relay import Relay
@@ -441,7 +441,7 @@ def test_what_was_acknowledged_outlives_its_writers_exit(transport: str, nodes: 
 def listening(pid: int) -> list[str]:
     """Returns a process's listening TCP addresses, in the format of /proc/net/tcp."""
     folder = Path(f"/proc/{pid}")
-    own = {os.readlink(each) for each in (folder / "fd").iterdir()}
+    own = set(open_files(pid).values())
     lines = [
         line.split()
         for name in ("tcp", "tcp6")
