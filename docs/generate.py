@@ -103,7 +103,7 @@ def all_metrics() -> Iterator[str]:
             metrics.slow_figure({"": False}),
             *_common("master"),
             metrics.refusal_figure(0, 0),
-            *metrics.leadership_figures(0, True, True),
+            *metrics.standing_figures(0, True, True),
             *metrics.health_figures([problem("no_nodes")], [{"address": "", "unreachable": 0}], 0),
             *metrics.tenant_figures({"namespaces": [tenant], "tenants": [tenant]}),
             *metrics.demand_figures(demand),

@@ -272,7 +272,7 @@ def master_link_figures(masters_up: int) -> Iterator[Metric]:
     )
 
 
-def leadership_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]:
+def standing_figures(term: int, leads: bool, state_up: bool) -> Iterator[Metric]:
     """Yields a master's metrics on leader election and on access to etcd or its state file."""
     yield GaugeMetricFamily("kvstore_master_term", "The leader's term; 0 without etcd", term)
     yield GaugeMetricFamily("kvstore_master_leads", "1: this master orders the copies", leads)

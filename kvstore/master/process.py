@@ -38,9 +38,9 @@ from kvstore.daemon.metrics import (
     daemon_figures,
     demand_figures,
     health_figures,
-    leadership_figures,
     refusal_figure,
     serving,
+    standing_figures,
     tenant_demand_figures,
     tenant_figures,
 )
@@ -218,7 +218,7 @@ async def _run(
         )
         yield from demand_figures(demand(own=True))
         yield refusal_figure(server.counts()["refused"], access.refused)
-        yield from leadership_figures(*master.leadership()[:2], not leadership.trouble)
+        yield from standing_figures(*master.leadership()[:2], not leadership.trouble)
         yield from health_figures(watch.problems, watch.nodes(), master.failed_removals())
 
     def private_figures() -> Iterator[Any]:

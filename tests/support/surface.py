@@ -163,7 +163,7 @@ def metrics_of_daemons():
         *metrics.node_figures(collections.defaultdict(int), state),
         *(each for name in ("node", "master") for each in metrics.daemon_figures(name, "", [], {})),
         *metrics.master_link_figures(1),
-        *metrics.leadership_figures(1, True, True),
+        *metrics.standing_figures(1, True, True),
         *metrics.tenant_figures({"namespaces": [], "tenants": []}),
         metrics.refusal_figure(0, 0),
     )
