@@ -267,11 +267,11 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
   Members members = unheard_;
   const bool doubts = monotonic_now() < doubt_ends_;
   lock.unlock();
-  const auto lives = [&](const MemberPtr& member) {
+  const auto is_alive = [&](const MemberPtr& member) {
     const auto client = client_of(*member, until);
     return client != nullptr && client->session().epoch() == member->node.epoch;
   };
-  if (doubts && std::ranges::any_of(members, lives)) return members;
+  if (doubts && std::ranges::any_of(members, is_alive)) return members;
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
   // Unlock first, because destroying `members` closes the sessions with the dropped nodes.

@@ -86,7 +86,7 @@ bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous
                                      const Deadline& wait, Failure* failure) const {
   Address near;
   near.path = opened->control->welcome().socket;
-  Link::Wanted wanted = control_connection(near, previous, true);
+  Link::DialOptions wanted = control_connection(near, previous, true);
   // Verify the node's identity, since a different node could be listening on this socket path.
   wanted.only_epoch = opened->control->welcome().epoch;
   auto local = open_control(wanted, wait, failure);
@@ -102,9 +102,9 @@ bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous
   return true;
 }
 
-Link::Wanted Handshaker::control_connection(const Address& address, const Previous& previous,
-                                            bool wants_memory) const {
-  Link::Wanted wanted{address, options_.token, {}};
+Link::DialOptions Handshaker::control_connection(const Address& address, const Previous& previous,
+                                                 bool wants_memory) const {
+  Link::DialOptions wanted{address, options_.token, {}};
   wanted.hello.record = options_.record;
   wanted.hello.part_bytes = options_.part_bytes;
   if (!address.local()) return wanted;
@@ -114,9 +114,9 @@ Link::Wanted Handshaker::control_connection(const Address& address, const Previo
   return wanted;
 }
 
-Link::Wanted Handshaker::data_connection(const Address& address, const Id& session,
-                                         uint64_t epoch) const {
-  Link::Wanted wanted{address, options_.token, {}};
+Link::DialOptions Handshaker::data_connection(const Address& address, const Id& session,
+                                              uint64_t epoch) const {
+  Link::DialOptions wanted{address, options_.token, {}};
   wanted.hello.data = true;
   wanted.hello.session = session;
   wanted.only_epoch = epoch;
@@ -125,11 +125,11 @@ Link::Wanted Handshaker::data_connection(const Address& address, const Id& sessi
 
 // Opens the control connection. Wire version 1 reveals the namespace's secret salt to the server,
 // so it is used only if the server refuses all newer versions.
-std::unique_ptr<Link> Handshaker::open_control(Link::Wanted wanted, const Deadline& wait,
+std::unique_ptr<Link> Handshaker::open_control(Link::DialOptions wanted, const Deadline& wait,
                                                Failure* failure) const {
   SaltedNamespace* const salted = options_.salted.get();
   if (salted == nullptr) return Link::open(wanted, wait, failure);
-  Link::Wanted discreet = wanted;
+  Link::DialOptions discreet = wanted;
   discreet.hello.version_min = 2;
   discreet.hello.record = salted->public_record;
   discreet.hello.digest = salted->digest;

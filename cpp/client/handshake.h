@@ -33,16 +33,17 @@ class Handshaker {
   bool has_other_masters() const { return has_other_masters_.load(); }
   void skip_master() { ++master_turn_; }
 
-  Link::Wanted data_connection(const Address& address, const Id& session, uint64_t epoch) const;
+  Link::DialOptions data_connection(const Address& address, const Id& session,
+                                    uint64_t epoch) const;
 
  private:
   Handshake open_at(const Address& address, const Previous& previous, const Deadline& wait,
                     Failure* failure);
   bool move_to_unix_socket(Handshake* opened, const Previous& previous, const Deadline& wait,
                            Failure* failure) const;
-  Link::Wanted control_connection(const Address& address, const Previous& previous,
-                                  bool wants_memory) const;
-  std::unique_ptr<Link> open_control(Link::Wanted wanted, const Deadline& wait,
+  Link::DialOptions control_connection(const Address& address, const Previous& previous,
+                                       bool wants_memory) const;
+  std::unique_ptr<Link> open_control(Link::DialOptions wanted, const Deadline& wait,
                                      Failure* failure) const;
   bool open_remote_memory(Handshake* opened, const Previous& previous, const Deadline& wait,
                           Failure* failure) const;

@@ -24,8 +24,8 @@ std::string shown(std::string text) {
   return text;
 }
 
-Link::Wanted Link::without_namespace(const Address& address, const Token& token) {
-  Wanted wanted{address, token, {}};
+Link::DialOptions Link::without_namespace(const Address& address, const Token& token) {
+  DialOptions wanted{address, token, {}};
   // Every handshake must name a namespace, so use an internal one (see OWN_NAMESPACES in
   // kvstore/spec.py).
   wanted.hello.record = wire::kRecordOfTools;
@@ -33,7 +33,8 @@ Link::Wanted Link::without_namespace(const Address& address, const Token& token)
   return wanted;
 }
 
-std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Failure* failure) {
+std::unique_ptr<Link> Link::open(const DialOptions& wanted, const Deadline& wait,
+                                 Failure* failure) {
   *failure = {.peer = wanted.address.text()};
   Deadline connecting = wait;
   if (wanted.stall > 0)
@@ -66,7 +67,7 @@ std::unique_ptr<Link> Link::open(const Wanted& wanted, const Deadline& wait, Fai
   return nullptr;
 }
 
-Io Link::greet(const Wanted& wanted, const Deadline& wait) {
+Io Link::greet(const DialOptions& wanted, const Deadline& wait) {
   wire::Hello hello = wanted.hello;
   random_bytes(hello.nonce);
   const std::string token = wanted.token.get().current;

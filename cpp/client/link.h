@@ -37,7 +37,7 @@ struct Failure {
 
 class Link final : StallWatch {
  public:
-  struct Wanted {
+  struct DialOptions {
     Address address;
     Token token;
     wire::Hello hello;  // open() fills in the nonce.
@@ -49,9 +49,10 @@ class Link final : StallWatch {
     Via via{};
   };
   // Returns connection options for nodes and tools, which need no namespace of their own.
-  static Wanted without_namespace(const Address& address, const Token& token);
+  static DialOptions without_namespace(const Address& address, const Token& token);
   // Connects and authenticates. Returns null and sets `failure` on error.
-  static std::unique_ptr<Link> open(const Wanted& wanted, const Deadline& wait, Failure* failure);
+  static std::unique_ptr<Link> open(const DialOptions& wanted, const Deadline& wait,
+                                    Failure* failure);
 
   const wire::Welcome& welcome() const { return welcome_; }
   uint16_t version() const { return version_; }  // Returns the negotiated wire version.
@@ -119,7 +120,7 @@ class Link final : StallWatch {
 
  private:
   explicit Link(Descriptor socket) : socket_(std::move(socket)) {}
-  Io greet(const Wanted& wanted, const Deadline& wait);
+  Io greet(const DialOptions& wanted, const Deadline& wait);
   Io send(wire::Type type, const std::vector<uint8_t>& body, uint64_t payload_bytes,
           const Deadline& wait, std::span<const uint8_t> payload = {});
   Io receive(wire::Type expected, const Deadline& wait);

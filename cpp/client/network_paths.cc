@@ -128,7 +128,7 @@ size_t NetworkPaths::size() const {
   return paths_.size();
 }
 
-void NetworkPaths::aim(size_t path, Link::Wanted* wanted) const {
+void NetworkPaths::aim(size_t path, Link::DialOptions* wanted) const {
   const std::lock_guard lock(mutex_);
   wanted->address = paths_[path].address;
   wanted->via = paths_[path].via;

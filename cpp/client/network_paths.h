@@ -34,7 +34,7 @@ class NetworkPaths {
 
   size_t size() const;                     // Paths are never removed, so their indices stay valid.
   size_t first() const { return first_; }  // Returns the path that the handshake used.
-  void aim(size_t path, Link::Wanted* wanted) const;
+  void aim(size_t path, Link::DialOptions* wanted) const;
   uint8_t number(size_t path) const;  // Returns the path's index in the node's address list.
   // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
   // is used again.

@@ -381,7 +381,7 @@ Deadline NodeSession::cleanup_wait() const {
 
 // ---- connections -------------------------------------------------------------------------------
 
-Link::Wanted NodeSession::data_connection() const {
+Link::DialOptions NodeSession::data_connection() const {
   return handshaker_.data_connection(current_.address, current_.session, current_.epoch);
 }
 
@@ -389,7 +389,7 @@ NodeSession::Connection NodeSession::open_connection(const Deadline& wait, Failu
                                                      std::optional<size_t> path) {
   if (!ensure_session(wait, &failure->io)) return {};
   std::unique_lock lock(mutex_);
-  Link::Wanted next = data_connection();
+  Link::DialOptions next = data_connection();
   Connection connection{nullptr, incarnation_.load(), current_.paths};
   lock.unlock();
   const Nanos began = monotonic_now();

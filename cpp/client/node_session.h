@@ -150,7 +150,7 @@ class NodeSession {
   // close.
   std::unique_ptr<Link> give(Connection connection, bool reusable);
   // REQUIRES (the next three methods): mutex_ is held.
-  Link::Wanted data_connection() const;
+  Link::DialOptions data_connection() const;
   void retire_mapping();
   void note_timeout(Nanos since);
   // The maintenance thread calls upkeep() periodically. The methods after it are its steps.

@@ -14,7 +14,7 @@ Nanos stall_within(const Deadline& wait) {
 
 // Opens a connection on one network path. If `probes` is set, it checks that large packets get
 // through before reporting the path to the node as healthy.
-std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
+std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialOptions wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
   paths.aim(path, &wanted);
   wanted.stall = paths.has_other(path) ? stall_within(wait) : 0;
@@ -59,7 +59,7 @@ void PathUpkeep::probe() {
   if (paths == nullptr || control == nullptr || !control->idle_and_alive()) return;
   const size_t of_control = control->path();
   const bool stalled = control->idle_and_stalled(timing.network.control_stall);
-  const Link::Wanted wanted = session_.data_connection();
+  const Link::DialOptions wanted = session_.data_connection();
   const uint64_t incarnation = session_.incarnation();
   lock.unlock();
   if (stalled && paths->up(of_control)) paths->fail(of_control, "it has stalled");
@@ -142,7 +142,7 @@ void PathUpkeep::probe_rdma() {
   std::unique_lock lock(session_.mutex_);
   const std::shared_ptr<RemoteMemory> remote_memory = session_.current_.remote_memory;
   if (remote_memory == nullptr) return;
-  Link::Wanted wanted = session_.data_connection();
+  Link::DialOptions wanted = session_.data_connection();
   if (const auto& paths = session_.current_.paths) paths->aim(paths->pick({}), &wanted);
   lock.unlock();
   remote_memory->probe(wanted);

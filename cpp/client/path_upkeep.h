@@ -39,7 +39,7 @@ class PathUpkeep {
 // Returns how long to wait for a TCP ACK before a network path counts as stalled. The wait is about
 // an eighth of the call's remaining time, which leaves time to try another path.
 Nanos stall_within(const Deadline& wait);
-std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::Wanted wanted,
+std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialOptions wanted,
                                    const Deadline& wait, Failure* failure, bool probes = false);
 
 }  // namespace kvstore

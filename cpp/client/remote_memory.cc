@@ -115,7 +115,7 @@ Io RemoteMemory::ask_for_keys(Link& node) {
 
 // Polls the node until it has registered its pool for RDMA and returns the remote keys. There is no
 // deadline, since registering a large pool takes minutes.
-Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
+Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
   const std::lock_guard lock(asking_);
   if (!awaits_keys()) return Io::kDone;
   Failure failure{Io::kLost};
@@ -133,7 +133,7 @@ Io RemoteMemory::wait_for_keys(const Link::Wanted& node) {
 
 // ---- probes ------------------------------------------------------------------------------------
 
-void RemoteMemory::probe(const std::optional<Link::Wanted>& node) {
+void RemoteMemory::probe(const std::optional<Link::DialOptions>& node) {
   // Probing needs the node's RDMA keys. A failure to fetch them is not reported here, because the
   // next request on link_ fails anyway.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
@@ -163,7 +163,8 @@ size_t RemoteMemory::first_choice(size_t path) const {
 }
 
 // Tries the node's NICs, beginning with the first choice, until one works or two have timed out.
-void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link::Wanted>& node) {
+void RemoteMemory::connect(size_t path, size_t probes,
+                           const std::optional<Link::DialOptions>& node) {
   Pair& pair = pairs_[path];
   const size_t count = nics_.size(), first = first_choice(path);
   const size_t blamed = paths_.has_worked(path) ? pair.theirs.load() : first;
@@ -199,8 +200,8 @@ void RemoteMemory::connect(size_t path, size_t probes, const std::optional<Link:
   probed_.notify_all();
 }
 
-Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, std::string* lanes,
-                          std::string* error) {
+Io RemoteMemory::try_pair(size_t path, const std::optional<Link::DialOptions>& node,
+                          std::string* lanes, std::string* error) {
   // The first connection on a path can be slow, so allow at least the client's normal timeout.
   const Nanos timeout =
       std::max(timing.network.rdma_probe, paths_.has_worked(path) ? 0 : options_.timeout);
@@ -230,7 +231,8 @@ Io RemoteMemory::try_pair(size_t path, const std::optional<Link::Wanted>& node, 
   return io;
 }
 
-Io RemoteMemory::let_node_read_back(size_t path, const Link::Wanted& node, const Deadline& wait) {
+Io RemoteMemory::let_node_read_back(size_t path, const Link::DialOptions& node,
+                                    const Deadline& wait) {
   std::string error;
   Failure failure{Io::kLost};
   std::array<uint8_t, 8> some{};

@@ -44,7 +44,7 @@ class RemoteMemory {
   // this process's memory, as a put requires.
   // REQUIRES: if `node` is not given, the connection passed to open() is still open and idle,
   // because it may be used to request the RDMA keys.
-  void probe(const std::optional<Link::Wanted>& node);
+  void probe(const std::optional<Link::DialOptions>& node);
   // Waits until an RDMA path is up or all probes have failed. A timeout is not an error while the
   // node is still registering its memory for RDMA: blocks then go over TCP until the node is ready.
   Io wait_for_path(Deadline wait, std::string* error);
@@ -93,11 +93,11 @@ class RemoteMemory {
   RemoteMemory(Options options, Link& link, wire::Reach reach, wire::Reached node);
   void take_keys(wire::Reached* reached);
   Io ask_for_keys(Link& node);
-  Io wait_for_keys(const Link::Wanted& node);
-  void connect(size_t path, size_t probes, const std::optional<Link::Wanted>& node);
-  Io try_pair(size_t path, const std::optional<Link::Wanted>& node, std::string* lanes,
+  Io wait_for_keys(const Link::DialOptions& node);
+  void connect(size_t path, size_t probes, const std::optional<Link::DialOptions>& node);
+  Io try_pair(size_t path, const std::optional<Link::DialOptions>& node, std::string* lanes,
               std::string* error);
-  Io let_node_read_back(size_t path, const Link::Wanted& node, const Deadline& wait);
+  Io let_node_read_back(size_t path, const Link::DialOptions& node, const Deadline& wait);
   size_t first_choice(size_t path) const;
 
   const Options options_;

@@ -170,7 +170,7 @@ uint64_t Disks::bytes_to_save() const {
 }
 
 void Disks::finish(Nanos deadline) {
-  for (const auto& disk : disks_) disk->note_changed_uses();
+  for (const auto& disk : disks_) disk->journal_changed_metadata();
   for (const auto& disk : disks_) disk->end_filling();
   for (const auto& disk : disks_) {
     if (disk->on() || !any_other_on(*disk)) disk->wait_written(deadline);

@@ -101,7 +101,7 @@ struct DiskRegion {
   uint64_t protected_until = 0;
   // This flag is set if a block's last-access time, replica count or pin has changed since the
   // region was last journaled.
-  bool uses_changed = false;
+  bool metadata_changed = false;
   // `has_spared` is true if a block was accessed just before its eviction, and therefore stays. The
   // journal has already dropped the block, so it must be recorded again.
   bool has_spared = false;

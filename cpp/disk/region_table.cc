@@ -74,7 +74,7 @@ bool RegionTable::decode(std::string_view bytes) {
   return reader.done();
 }
 
-std::string RegionTable::encode_uses(const StampClock& clock) const {
+std::string RegionTable::encode_metadata(const StampClock& clock) const {
   std::string bytes;
   append_value(&bytes, kTableFormat);
   append_value(&bytes, generation);
@@ -92,7 +92,7 @@ std::string RegionTable::encode_uses(const StampClock& clock) const {
 }
 
 // REQUIRES: `lines` is sorted by position, because entries are matched by binary search.
-void RegionTable::decode_uses(std::string_view bytes, const StampClock& clock) {
+void RegionTable::decode_metadata(std::string_view bytes, const StampClock& clock) {
   RecordReader reader(bytes);
   uint32_t format = 0, position = 0;
   uint64_t of_generation = 0, wall = 0;

@@ -36,10 +36,10 @@ struct RegionTable {
   bool decode(std::string_view bytes);
   // Serializes the metadata that can change after a region is written: last-access times,
   // replication factors and persistent pins.
-  std::string encode_uses(const StampClock& clock) const;
-  // Loads metadata that encode_uses() has serialized. Metadata for an older version of the region
+  std::string encode_metadata(const StampClock& clock) const;
+  // Loads metadata that encode_metadata() has serialized. Metadata for an older version of the region
   // is ignored.
-  void decode_uses(std::string_view bytes, const StampClock& clock);
+  void decode_metadata(std::string_view bytes, const StampClock& clock);
 };
 
 }  // namespace kvstore

@@ -368,7 +368,7 @@ RecordUse Regions::touch(DiskRef ref, Stamp used, uint8_t replicas) {
   if (place(ref) == nullptr) return {};
   Place& found = regions_[ref.region].places[ref.position];
   const RecordUse before{found.used, found.length, found.replicas};
-  regions_[ref.region].uses_changed |= used > found.used || replicas > found.replicas;
+  regions_[ref.region].metadata_changed |= used > found.used || replicas > found.replicas;
   found.touched = found.touched || used > found.used;
   if (used > found.used) order_.retain({ref.region, ref.position}, used, found.eviction_class);
   found.replicas = std::max(found.replicas, replicas);
@@ -403,7 +403,7 @@ void Regions::set_kept(DiskRef ref, bool kept) {
   const std::lock_guard lock(mutex_);
   if (place(ref) == nullptr) return;
   Region& region = regions_[ref.region];
-  region.uses_changed |= region.places[ref.position].kept != kept;
+  region.metadata_changed |= region.places[ref.position].kept != kept;
   region.places[ref.position].kept = kept;
 }
 

@@ -169,7 +169,7 @@ class Regions {
   // Protects the block's region from eviction for a short time.
   void protect(DiskRef ref);
   // Sets or clears the block's persistent pin, which protects it from eviction across restarts.
-  // note_changed_uses() later journals the change.
+  // journal_changed_metadata() later journals the change.
   void set_kept(DiskRef ref, bool kept);
   // A Source says where to read a block: from a write buffer (`memory`), or from the region at file
   // position `offset`. If neither is set, the block cannot be read.
@@ -228,7 +228,7 @@ class Regions {
   uint64_t note(std::string key, std::string value);
   uint64_t last_journaled() const;  // Returns the number of the last durable transaction.
   // Journals the last-access times and pins of every region in which they have changed.
-  void note_changed_uses();
+  void journal_changed_metadata();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   // Waits until all block deletions so far are journaled, or all changes if `all` is set. Returns
   // false on timeout, or if the `given_up` callback cancels the wait.
@@ -308,7 +308,7 @@ class Regions {
   void turn_on();
   // The next methods are defined in regions_journal.cc, and also require mutex_.
   void note_region(uint32_t number);
-  void note_uses(uint32_t number, const RegionTable& table);
+  void journal_metadata(uint32_t number, const RegionTable& table);
   void note_removal(DiskRef ref);
   void note_absence(uint32_t number);
   void begin_leaving(uint32_t number);

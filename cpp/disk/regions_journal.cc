@@ -18,7 +18,7 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   std::optional<RegionTable> found(std::in_place);
   if (!found->decode(lines.at(journal_key('r', region)))) return std::nullopt;
   if (const auto uses = lines.find(journal_key('u', region)); uses != lines.end())
-    found->decode_uses(uses->second, clock);
+    found->decode_metadata(uses->second, clock);
   std::map<const std::string*, const std::string*> spaces;
   for (const std::string& digest : found->spaces) spaces[&digest] = space(digest, 0);
   const auto removal = lines.lower_bound(journal_key('x', region));
@@ -56,20 +56,20 @@ void Regions::note_region(uint32_t number) {
   if (table.lines.empty()) return note_absence(number);
   note_change(journal_key('r', number), table.encode(), false);
   note_change(journal_key('x', number), std::nullopt, false);
-  note_uses(number, table);
+  journal_metadata(number, table);
 }
 
-void Regions::note_uses(uint32_t number, const RegionTable& table) {
-  note_change(journal_key('u', number), table.encode_uses(common_->clock), false);
-  regions_[number].uses_changed = false;
+void Regions::journal_metadata(uint32_t number, const RegionTable& table) {
+  note_change(journal_key('u', number), table.encode_metadata(common_->clock), false);
+  regions_[number].metadata_changed = false;
 }
 
-void Regions::note_changed_uses() {
+void Regions::journal_changed_metadata() {
   for (uint32_t number = 0; number < file_->num_regions(); ++number) {
     const std::lock_guard lock(mutex_);
     const Region& region = regions_[number];
     if (region.has_spared) note_region(number);
-    if (region.live > 0 && region.uses_changed) note_uses(number, region.table(false));
+    if (region.live > 0 && region.metadata_changed) journal_metadata(number, region.table(false));
   }
 }
 

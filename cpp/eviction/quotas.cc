@@ -57,8 +57,8 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
 
 // Also recomputes each tenant's SSD usage. The running total misses blocks that were stored before
 // their tenant was known.
-std::vector<wire::NamespaceUse> Quotas::uses() {
-  std::vector<wire::NamespaceUse> all;
+std::vector<wire::NamespaceUsage> Quotas::usage() {
+  std::vector<wire::NamespaceUsage> all;
   std::map<Tenant*, int64_t> on_ssd;
   for (const Namespace* const space : namespaces_.all()) {
     const wire::Use use{counted(space->bytes), counted(space->ssd_bytes),
@@ -73,7 +73,7 @@ std::vector<wire::NamespaceUse> Quotas::uses() {
   return all;
 }
 
-void Quotas::set(std::span<const wire::Quota> quotas, const Uses& reported,
+void Quotas::set(std::span<const wire::Quota> quotas, const UsageByTenant& reported,
                  uint64_t cluster_bytes) {
   const auto capacity = static_cast<double>(std::max(pool_bytes_, cluster_bytes));
   const double scale = capacity / static_cast<double>(pool_bytes_);

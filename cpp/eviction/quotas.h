@@ -69,11 +69,12 @@ class Quotas {
   // Assigns a namespace to the tenant and model named in `label`. Only the first assignment counts.
   void bind(Namespace& space, const wire::Label& label);
   // Returns the usage of every namespace, in a stable order.
-  std::vector<wire::NamespaceUse> uses();
-  using Uses = std::map<std::string, wire::Use>;
+  std::vector<wire::NamespaceUsage> usage();
+  using UsageByTenant = std::map<std::string, wire::Use>;
   // Applies the quotas and usage totals received from the master. The `reported` argument is this
   // node's contribution to those totals.
-  void set(std::span<const wire::Quota> quotas, const Uses& reported, uint64_t cluster_bytes);
+  void set(std::span<const wire::Quota> quotas, const UsageByTenant& reported,
+           uint64_t cluster_bytes);
 
   // ---- called by BlockTable
   void add(const LockedStripe& stripe, uint32_t id, const Namespace& space);

@@ -14,7 +14,7 @@ constexpr Nanos kWishTtl = 10'000 * kMillisecond;
 // After a prefix match misses a block, the engine is expected to store the block within this time.
 constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 // The sampling rate must have been stable for this long before it is raised again.
-constexpr Nanos kCalm = 600'000 * kMillisecond;
+constexpr Nanos kStableTime = 600'000 * kMillisecond;
 // The weight of past matches decays exponentially with this time constant.
 constexpr double kFadeNanos = 6 * 3600e9;
 // A prefix match is an outlier if its number of sampled keys exceeds four times the expected number
@@ -257,7 +257,7 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   if (held > kHeldMax || overloaded) {
     wish = std::min(kShiftMax, shift + std::max(1U, unsigned(std::bit_width(held / kHeldMax))));
     raised_ = now;
-  } else if (held < kHeldMin && wish > 0 && now - std::max(raised_, began_) > kCalm &&
+  } else if (held < kHeldMin && wish > 0 && now - std::max(raised_, began_) > kStableTime &&
              std::ldexp(capacity_, -static_cast<int>(shift)) < kHeldMin) {
     wish -= std::min(wish, 2U);
   }

@@ -67,11 +67,11 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   const std::lock_guard lock(mutex_);
   std::erase_if(spaces_, [&](const auto& row) {
     Space& space = *row.second;
-    const bool lives = row.second.use_count() > 1 || space.digest == wire::kEndedSpaces ||
-                       has_blocks(space.digest) ||
-                       spaces_.contains(wire::described_in(space.record));
-    space.idle_since = lives ? kNever : std::min(space.idle_since, now);
-    if (lives || now - space.idle_since < idle_for) return false;
+    const bool is_alive = row.second.use_count() > 1 || space.digest == wire::kEndedSpaces ||
+                          has_blocks(space.digest) ||
+                          spaces_.contains(wire::described_in(space.record));
+    space.idle_since = is_alive ? kNever : std::min(space.idle_since, now);
+    if (is_alive || now - space.idle_since < idle_for) return false;
     add_to_ended(space);
     return true;
   });

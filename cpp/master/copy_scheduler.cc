@@ -137,7 +137,7 @@ void CopyScheduler::give_up_restart(const Member& member) {
 
 void CopyScheduler::end_restarts(const std::function<bool(const Away&)>& ends, bool repairs) {
   for (const Away& away : away_) {
-    if (ends(away)) index_.strike_off(away.number);
+    if (ends(away)) index_.expire_node(away.number);
   }
   if (std::erase_if(away_, ends) > 0 && repairs) on_loss(true);
 }
@@ -180,7 +180,7 @@ wire::CopyInstructions CopyScheduler::exchange(Member& member, const wire::CopyD
   note_progress(member, delta, now);
   wire::CopyInstructions instructions = take_instructions(member);
   if (copies.scan.pass != Pass::kNone && delta.scan == copies.scan.number) {
-    take_offers(member, delta, now, &instructions);
+    take_candidates(member, delta, now, &instructions);
     if (delta.scan_ends) end_scan(member, now);
   }
   if (settled && member.is_source()) take_hot(member, delta.hot);
@@ -200,7 +200,7 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   if (member.is_destination() && !was_destination && !copies.resumes) on_destination(member);
   copies.hot_room_bytes = delta.hot_room_bytes;
   for (const wire::OrderDone& done : delta.done) orders_.on_done(member, done);
-  take_uses(member, delta, now);
+  take_accesses(member, delta, now);
   if (delta.uses_lost && !member.drains()) {
     copies.scan_due = std::min(copies.scan_due, now + timing.master.rescan_max);
     copies.repair_due = true;
@@ -215,7 +215,7 @@ void CopyScheduler::add_next_work(Member& member, bool may_order,
   instructions->scan = pass == Pass::kNone ? 0 : copies.scan.number;
   instructions->counts = true;
   instructions->scans_all = pass == Pass::kDryRun;
-  instructions->wants_offers =
+  instructions->wants_candidates =
       pass != Pass::kNone && may_order &&
       (pass != Pass::kDrainCopy || copies.queue.blocks.size() < kWindowKeys);
   instructions->busy = !orders_.empty() || pass != Pass::kNone ||
@@ -228,7 +228,7 @@ void CopyScheduler::add_next_work(Member& member, bool may_order,
 wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDelta& delta) {
   if (!member.state.load.known) return {};
   note_drain(member, delta);
-  take_uses(member, delta, std::nullopt);
+  take_accesses(member, delta, std::nullopt);
   wire::CopyInstructions instructions = take_instructions(member);
   instructions.orders = member.orders.unsent;
   std::erase_if(instructions.orders,
@@ -269,14 +269,14 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
 
 // Forwards a node's block accesses to the other nodes that hold those blocks. Also queues a copy of
 // each accessed block that has too few replicas.
-void CopyScheduler::take_uses(Member& member, const wire::CopyDelta& delta,
-                              std::optional<Nanos> repairs_at) {
+void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
+                                  std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
   MemberCopies& copies = member.copies;
   const auto all = replicas_of(delta.used, [](const auto& used) { return used.block.key; });
   std::vector<UnderReplicatedBlock> wanted;
   for (size_t i = 0; i < all.size(); ++i) {
-    const wire::Offer& block = delta.used[i].block;
+    const wire::ReplicaCandidate& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
       // Do not tell the other replica's node about a put. That node received the put itself, so it
@@ -362,7 +362,7 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
   DestinationChooser chooser(members_.table(), queue.num_failures);
   const std::vector<UnderReplicatedBlock> some(
       queue.blocks.begin(),
-      queue.blocks.begin() + std::min<ptrdiff_t>(wire::kOffersMax, std::ssize(queue.blocks)));
+      queue.blocks.begin() + std::min<ptrdiff_t>(wire::kCandidatesMax, std::ssize(queue.blocks)));
   std::vector<Replicas> all = replicas_of(some, &UnderReplicatedBlock::key);
   for (size_t i = 0; i < some.size() && has_room(); ++i, queue.blocks.pop_front()) {
     const UnderReplicatedBlock& block = some[i];

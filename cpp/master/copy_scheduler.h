@@ -93,7 +93,7 @@ class CopyScheduler {
   void on_destination(Member& member);
   void end_restarts(const std::function<bool(const Away&)>& ends, bool repairs);
   void note_drain(Member& member, const wire::CopyDelta& delta);
-  void take_uses(Member& member, const wire::CopyDelta& delta, std::optional<Nanos> repairs_at);
+  void take_accesses(Member& member, const wire::CopyDelta& delta, std::optional<Nanos> repairs_at);
   void take_hot(Member& member, const std::vector<wire::HotBlock>& hot);
   wire::CopyInstructions take_instructions(Member& member) const;
   void note_progress(Member& member, const wire::CopyDelta& delta, Nanos now);
@@ -107,8 +107,8 @@ class CopyScheduler {
 
   // ---- replica_scans.cc
   void begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now);
-  void take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
-                   wire::CopyInstructions* instructions);
+  void take_candidates(Member& member, const wire::CopyDelta& delta, Nanos now,
+                       wire::CopyInstructions* instructions);
   void end_scan(Member& member, Nanos now);
   void end_drain_count(Member& member, Nanos now);
   Nanos oldest_age_kept(const Member& without) const;

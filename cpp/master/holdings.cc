@@ -14,7 +14,7 @@ constexpr uint16_t kShardsLookedAt = 64;
 Holdings::Size ClusterHoldings::size() const {
   Size sum;
   sum.blocks = index_.usage().blocks;
-  for (const wire::NamespaceUse& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
+  for (const wire::NamespaceUsage& space : tenancy_.list()) sum.put_bytes += space.put_bytes;
   std::array<uint64_t, std::size(kPolicies)> by_policy{};
   // Every node reports the same cluster-wide eviction state, so only the newest report is used.
   Nanos latest = 0;

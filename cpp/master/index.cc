@@ -90,7 +90,7 @@ void Index::end(Incarnation incarnation) {
   may_have_dead_.store(true);
 }
 
-void Index::strike_off(NodeNumber node) {
+void Index::expire_node(NodeNumber node) {
   const std::lock_guard lock(incarnations_mutex_);
   for (const Incarnation incarnation : incarnations_of_[node])
     state_of(incarnation).live.store(false, std::memory_order_release);

@@ -6,7 +6,7 @@
 // *incarnation*, which identifies one sync of one stripe:
 //   1. begin() starts an incarnation.
 //   2. apply() adds a snapshot of the stripe, and later its changes.
-//   3. end() ends the incarnation once a newer one is complete. strike_off() ends all incarnations
+//   3. end() ends the incarnation once a newer one is complete. expire_node() ends all incarnations
 //      of a node.
 // The replicas of an ended incarnation are *dead*. Lookups ignore them until an insertion
 // overwrites them or sweep() removes them.
@@ -70,7 +70,7 @@ class Index {
   // later invalidates the whole set at once. Returns kNone if no ids are left.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
-  void strike_off(NodeNumber node);
+  void expire_node(NodeNumber node);
   // Hides a restarting node's replicas from all lookups except locate_with_hidden().
   void hide(NodeNumber node);
   struct Event {
@@ -78,7 +78,7 @@ class Index {
     Incarnation incarnation = kNone;
   };
   // Applies block events, which must be in chronological order. Stale events, such as those of a
-  // node that has left, are ignored (see end() and strike_off()).
+  // node that has left, are ignored (see end() and expire_node()).
   void apply(std::span<const Event> events);
 
   // Returns the nodes that hold each key, in order. If `run` is true, the result ends before the

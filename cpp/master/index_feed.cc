@@ -54,7 +54,7 @@ void IndexFeed::hide(Member& member) {
 
 void IndexFeed::end(Member& member) {
   const std::lock_guard lock(member.stripes.mutex);
-  if (!std::exchange(member.stripes.ended, true)) index_.strike_off(member.node.number);
+  if (!std::exchange(member.stripes.ended, true)) index_.expire_node(member.node.number);
   for_followers([&](Follower& follower) { follower.add({member.node.number, true, {}}); });
 }
 

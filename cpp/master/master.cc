@@ -68,14 +68,14 @@ void Master::forget(NodeNumber number) {
 // Only the leader may remove an unresponsive node from the persisted node list. A standby master
 // cannot tell whether the node has failed or its own network has.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
-  std::vector<wire::ClusterNode> struck_off;
+  std::vector<wire::ClusterNode> expired;
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
     if (!leadership.state(now).leads &&
         registry.member_records().find(member.node.epoch) != nullptr)
       continue;
-    struck_off.push_back(member.node);
+    expired.push_back(member.node);
     registry.forget(member);
   }
   registry.tick(leadership.state(now).leads, now);
@@ -93,7 +93,7 @@ std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   lock.unlock();
   hit_stats.end_idle([this](const std::string& digest) { return tenancy.has(digest); }, 0, now);
   for (int i = 0; i < kSweepsPerTick; ++i) index.sweep();
-  return struck_off;
+  return expired;
 }
 
 std::vector<MemberStatus> Master::members(Nanos now) const {
@@ -210,7 +210,7 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   if (!reply.known) return reply;
   if (!was_complete) members_.publish();
   registry.on_report(*member, report, &reply);
-  tenancy.on_report(*member, report.uses);
+  tenancy.on_report(*member, report.usage);
   namespaces.on_report(
       report, [&](const std::string& digest) { return version < 2 || tenancy.has(digest); });
   reply.updates_seen = report.updates_seen;
@@ -336,7 +336,7 @@ Tenancy::Handle Master::open_namespace(const std::string& digest, const std::str
 wire::Replicating Master::replicate(const wire::Replicate& request, Nanos now) {
   wire::Replicating answer;
   for (std::span keys(request.keys); !keys.empty() && answer.refusal.empty();) {
-    const auto some = keys.first(std::min<size_t>(keys.size(), wire::kOffersMax));
+    const auto some = keys.first(std::min<size_t>(keys.size(), wire::kCandidatesMax));
     keys = keys.subspan(some.size());
     const auto lock = members_.lock();
     copies_.replicate(some, request.node, request.replicas, now, &answer);

@@ -117,11 +117,11 @@ struct MemberRecord {
   std::set<uint64_t> missed_sent;
 };
 
-// MemberUses is Tenancy's state for one member.
-struct MemberUses {
+// MemberUsage is Tenancy's state for one member.
+struct MemberUsage {
   // A member's usage counts towards the cluster's totals only while the member keeps reporting.
   bool counted = false;
-  std::map<std::string, wire::NamespaceUse> by_namespace;
+  std::map<std::string, wire::NamespaceUsage> by_namespace;
 };
 
 // MemberHints is EvictionPlanner's state for one member. The planner's mutex guards it.
@@ -162,7 +162,7 @@ struct Member {
   MemberRecord record;
   MemberCopies copies;
   MemberOrders orders;
-  MemberUses uses;
+  MemberUsage usage;
   MemberHints hints;
 
   bool drains() const { return copies.drain.number != 0; }

@@ -229,8 +229,8 @@ void MemberRecords::make_room() {
     return find(epoch) != nullptr && find(epoch)->state == State::kForgotten;
   };
   const auto has_room = [&](const auto& owed) {
-    const bool is_struck_off = is_forgotten(owed.first) && !is_absent(owed.first);
-    return owed.second <= (is_struck_off ? kStruckOffKeysMax : kMissedKeysMax);
+    const bool is_expired = is_forgotten(owed.first) && !is_absent(owed.first);
+    return owed.second <= (is_expired ? kExpiredMemberKeysMax : kMissedKeysMax);
   };
   while (true) {
     std::map<uint64_t, size_t> keys, namespaces;  // Both maps are keyed by the member's epoch.

@@ -46,7 +46,7 @@ class MemberRecords {
   // The master remembers up to kMissedKeysMax keys that were removed while a node was offline.
   // Beyond that, the node must drop a whole namespace when it returns. The second, lower limit is
   // for nodes whose membership has expired.
-  static constexpr size_t kMissedKeysMax = 131072, kStruckOffKeysMax = 16384;
+  static constexpr size_t kMissedKeysMax = 131072, kExpiredMemberKeysMax = 16384;
   // Offline nodes can have at most this many pending orders to drop a namespace, in total. Beyond
   // that, the node with the most orders is told to drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;

@@ -270,7 +270,7 @@ void MemberRegistry::spell_out(const Member& member, const wire::Report& report)
   }
   if (names.empty()) return;
   std::set<std::string> digests;
-  for (const auto& [digest, use] : member.uses.by_namespace) digests.insert(digest);
+  for (const auto& [digest, use] : member.usage.by_namespace) digests.insert(digest);
   for (const wire::NamespaceVersion& space : report.namespaces) digests.insert(space.digest);
   for (const std::string& digest : digests) member_records_.defer_all(member.node.epoch, digest);
   member_records_.on_applied(member.node.epoch, names);

@@ -67,15 +67,15 @@ void Members::on_report(Member& member, Nanos now) {
 
 std::vector<NodeNumber> Members::tick(Nanos now) {
   const Nanos gap = now - std::exchange(ticked_at_, now).value_or(now);
-  std::vector<NodeNumber> struck_off;
+  std::vector<NodeNumber> expired;
   for (const auto& [number, member] : *table_) {
     // A long gap between ticks means that the master itself was paused, so extend the node's
     // timeout by that gap.
     if (gap > timing.master.tick_gap)
       member->reported_at = std::min(now, member->reported_at + gap);
     const Nanos silence = now - member->reported_at;
-    if (silence > limits_.struck_off) {
-      struck_off.push_back(number);
+    if (silence > limits_.expiry) {
+      expired.push_back(number);
     }
     if (silence > limits_.suspect && !std::exchange(member->node.suspect, true)) {
       on_event_(*member, Event::kSuspect);
@@ -84,7 +84,7 @@ std::vector<NodeNumber> Members::tick(Nanos now) {
     if (member->node.suspect && silence >= limits_.lost && !std::exchange(member->lost, true))
       on_event_(*member, Event::kLost);
   }
-  return struck_off;
+  return expired;
 }
 
 void Members::remove(NodeNumber number) {

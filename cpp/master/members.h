@@ -22,7 +22,7 @@ bool share_address(const wire::ClusterNode& one, const wire::ClusterNode& other)
 struct SilenceLimits {
   Nanos suspect = 3'000 * kMillisecond;
   Nanos lost = 5'000 * kMillisecond;
-  Nanos struck_off = 600'000 * kMillisecond;
+  Nanos expiry = 600'000 * kMillisecond;
 };
 
 class Members {

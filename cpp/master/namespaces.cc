@@ -6,8 +6,8 @@ namespace kvstore {
 namespace {
 
 bool may_have_blocks(const Member& member, const std::string& digest) {
-  const auto at = member.uses.by_namespace.find(digest);
-  return at != member.uses.by_namespace.end() &&
+  const auto at = member.usage.by_namespace.find(digest);
+  return at != member.usage.by_namespace.end() &&
          (at->second.has_blocks() || member.copies.restoring);
 }
 
@@ -37,15 +37,15 @@ void Namespaces::on_report(const wire::Report& report,
                            const std::function<bool(const std::string&)>& is_live) {
   const std::lock_guard lock(mutex_);
   for (const wire::NamespaceVersion& each : report.namespaces) {
-    const bool lives = is_live(each.digest);
-    Space* const space = lives || each.version > 1 ? find(each.digest) : nullptr;
+    const bool is_alive = is_live(each.digest);
+    Space* const space = is_alive || each.version > 1 ? find(each.digest) : nullptr;
     if (space == nullptr) continue;
-    if (lives) space->nodes[report.node] = each.version;
+    if (is_alive) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
   // If an expired namespace is in use again, recreate its entry. This is detected from the node's
   // usage statistics, because a node sends a namespace's version only when it changes.
-  for (const wire::NamespaceUse& use : report.uses) {
+  for (const wire::NamespaceUsage& use : report.usage) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
     raise(space, 1);

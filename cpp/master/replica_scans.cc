@@ -58,17 +58,17 @@ Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   return oldest < 0 ? kNever : oldest;
 }
 
-void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Nanos now,
-                                wire::CopyInstructions* instructions) {
+void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta, Nanos now,
+                                    wire::CopyInstructions* instructions) {
   MemberCopies& copies = member.copies;
   const Pass pass = copies.scan.pass;
   wire::DryRun& count = copies.scan.count;
   const Nanos oldest = pass == Pass::kDryRun ? oldest_age_kept(member) : kNever;
-  const std::vector<Replicas> all = replicas_of(delta.offers, &wire::Offer::key);
+  const std::vector<Replicas> all = replicas_of(delta.candidates, &wire::ReplicaCandidate::key);
   for (size_t i = 0; i < all.size(); ++i) {
-    const wire::Offer& offer = delta.offers[i];
+    const wire::ReplicaCandidate& candidate = delta.candidates[i];
     const UnderReplicatedBlock block{
-        offer.key, offer.bytes, now - offer.age, offer.replicas,
+        candidate.key, candidate.bytes, now - candidate.age, candidate.replicas,
         member.drains() ? wire::CopyReason::kDrain : wire::CopyReason::kRepair};
     const bool is_new = block.used_at >= copies.drain.covered_until;
     if (pass != Pass::kDrainCount && pass != Pass::kDryRun) {
@@ -84,11 +84,11 @@ void CopyScheduler::take_offers(Member& member, const wire::CopyDelta& delta, Na
     if (!all[i].has(member)) continue;  // The node has dropped the block since listing it.
     const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
     ++count.blocks;
-    if (others >= offer.replicas) continue;
+    if (others >= candidate.replicas) continue;
     ++(others == 0 ? count.only_here : count.under_replicated_blocks);
-    count.only_here_bytes += others == 0 ? offer.bytes : 0;
+    count.only_here_bytes += others == 0 ? candidate.bytes : 0;
     count.young +=
-        is_new && offer.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
+        is_new && candidate.age < oldest && (others == 0 || pass == Pass::kDrainCount) ? 1 : 0;
   }
 }
 

@@ -34,9 +34,9 @@ std::vector<std::string> Tenancy::end_idle(
   std::vector<std::string> ended;
   std::unique_lock lock(mutex_);
   for (auto& [digest, space] : spaces_) {
-    const bool lives = space.handle.use_count() > 1 || space.sum.has_blocks();
-    space.idle_since = lives ? kNever : std::min(space.idle_since, now);
-    if (lives || now - space.idle_since < timing.master.idle_namespace) continue;
+    const bool is_alive = space.handle.use_count() > 1 || space.sum.has_blocks();
+    space.idle_since = is_alive ? kNever : std::min(space.idle_since, now);
+    if (is_alive || now - space.idle_since < timing.master.idle_namespace) continue;
     space.idle_since = now;
     ended.push_back(digest);
   }
@@ -47,19 +47,19 @@ std::vector<std::string> Tenancy::end_idle(
   lock.lock();
   for (const std::string& digest : ended) {
     for (const auto& [number, member] : members) {
-      const auto use = member->uses.by_namespace.extract(digest);
-      if (use && member->uses.counted) count(use.mapped(), false);
+      const auto use = member->usage.by_namespace.extract(digest);
+      if (use && member->usage.counted) count(use.mapped(), false);
     }
     spaces_.erase(digest);
   }
   return ended;
 }
 
-void Tenancy::count(const wire::NamespaceUse& use, bool adds) {
+void Tenancy::count(const wire::NamespaceUsage& use, bool adds) {
   const auto move = [adds](uint64_t& sum, uint64_t amount) {
     sum = adds ? sum + amount : sum - amount;
   };
-  wire::NamespaceUse& of_space = spaces_.at(use.digest).sum;
+  wire::NamespaceUsage& of_space = spaces_.at(use.digest).sum;
   move(of_space.blocks, use.blocks);
   for (wire::Use* const sum : {&of_space.use, &tenants_[use.label.tenant]}) {
     move(sum->dram, use.use.dram);
@@ -69,29 +69,29 @@ void Tenancy::count(const wire::NamespaceUse& use, bool adds) {
 }
 
 void Tenancy::set_counted(Member& member, bool counted) {
-  if (std::exchange(member.uses.counted, counted) == counted) return;
+  if (std::exchange(member.usage.counted, counted) == counted) return;
   const std::lock_guard lock(mutex_);
   const uint64_t bytes = member.node.capacity_bytes;
   capacity_bytes_ = counted ? capacity_bytes_ + bytes : capacity_bytes_ - bytes;
-  for (const auto& [digest, use] : member.uses.by_namespace) count(use, counted);
+  for (const auto& [digest, use] : member.usage.by_namespace) count(use, counted);
 }
 
-void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUse> uses) {
-  if (uses.empty()) return;
+void Tenancy::on_report(Member& member, std::span<const wire::NamespaceUsage> usage) {
+  if (usage.empty()) return;
   const std::lock_guard lock(mutex_);
-  for (const wire::NamespaceUse& use : uses) {
+  for (const wire::NamespaceUsage& use : usage) {
     // Ignore an unknown namespace that has no blocks. It may have expired, and a joining node
     // should not bring it back.
     if (!use.has_blocks() && !member.copies.restoring && !spaces_.contains(use.digest)) continue;
     Space* const space = find(use.digest, use.label);
     if (space == nullptr) continue;
-    const auto [known, is_new] = member.uses.by_namespace.try_emplace(use.digest);
-    if (member.uses.counted && !is_new) count(known->second, false);
-    if (member.uses.counted) count(use, true);
+    const auto [known, is_new] = member.usage.by_namespace.try_emplace(use.digest);
+    if (member.usage.counted && !is_new) count(known->second, false);
+    if (member.usage.counted) count(use, true);
     const auto since = [&](auto count) {
       return use.*count - std::min(use.*count, known->second.*count);
     };
-    using Use = wire::NamespaceUse;
+    using Use = wire::NamespaceUsage;
     for (const auto count :
          {&Use::read_bytes, &Use::put_bytes, &Use::dram_evictions, &Use::ssd_evictions})
       space->sum.*count += since(count);
@@ -119,9 +119,9 @@ uint64_t Tenancy::capacity_bytes() const {
   return capacity_bytes_;
 }
 
-std::vector<wire::NamespaceUse> Tenancy::list() const {
+std::vector<wire::NamespaceUsage> Tenancy::list() const {
   const std::lock_guard lock(mutex_);
-  std::vector<wire::NamespaceUse> all;
+  std::vector<wire::NamespaceUsage> all;
   all.reserve(spaces_.size());
   for (const auto& [digest, space] : spaces_) all.push_back(space.sum);
   return all;

@@ -31,7 +31,7 @@ class Tenancy {
   std::vector<std::string> end_idle(const MemberTable& members,
                                     const std::function<bool(const std::string&)>& may_be_held,
                                     Nanos now);
-  void on_report(Member& member, std::span<const wire::NamespaceUse> uses);
+  void on_report(Member& member, std::span<const wire::NamespaceUsage> usage);
   void set_counted(Member& member, bool counted);
 
   void set_quotas(std::vector<wire::Quota> quotas);
@@ -40,18 +40,18 @@ class Tenancy {
   uint64_t capacity_bytes() const;  // Returns the total DRAM capacity of the responsive nodes.
 
   // Returns each namespace's usage. The read and put totals include nodes that have since left.
-  std::vector<wire::NamespaceUse> list() const;
+  std::vector<wire::NamespaceUsage> list() const;
 
  private:
   struct Space {
-    wire::NamespaceUse sum;
+    wire::NamespaceUsage sum;
     Handle handle = std::make_shared<std::monostate>();
     Nanos idle_since = kNever;
   };
   // REQUIRES: mutex_ is held for both methods below.
   // find() creates the namespace if needed, and returns null if the table is full.
   Space* find(const std::string& digest, const wire::Label& label);
-  void count(const wire::NamespaceUse& use, bool adds);
+  void count(const wire::NamespaceUsage& use, bool adds);
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.

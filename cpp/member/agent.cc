@@ -11,7 +11,7 @@ bool Agent::prepare_stop(Nanos now) {
   blocks.replicas.remove_moved(node.replication().take_moved());
   // An offline disk may still hold blocks.
   return node.is_restoring() || tier->usage().devices_off > 0 ||
-         !blocks.replicas.offers(Replicas::Scope::kAll, now).empty() ||
+         !blocks.replicas.candidates(Replicas::Scope::kAll, now).empty() ||
          !tier->wait_durable(now + kJournalTimeout);
 }
 

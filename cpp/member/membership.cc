@@ -60,7 +60,7 @@ class Membership::MasterLink {
   }
 
   std::unique_ptr<Link> join(std::string* error) {
-    Link::Wanted wanted = Link::without_namespace(reporter_.dial(), options_.token);
+    Link::DialOptions wanted = Link::without_namespace(reporter_.dial(), options_.token);
     if (reporter_.has_other_addresses()) wanted.stall = timing.copies.pull_stall;
     Failure failure;
     auto link = Link::open(wanted, within(timing.member.join), &failure);

@@ -63,7 +63,7 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
     instructions_ = std::move(reported.copies);
     under_replicated_blocks_ = instructions_.drain.left;
     if (!instructions_.elsewhere.empty() && drain == state.drain().number)
-      state.note_moved(scan_.number(), scan_.pick_offered(instructions_.elsewhere));
+      state.note_moved(scan_.number(), scan_.pick_from_last_batch(instructions_.elsewhere));
     state.note_drain(drain, instructions_.drain);
     if (version < 4) state.end_dry_run(wire::DrainStage::kNoMaster);
     if (instructions_.dry_run.number != 0)
@@ -107,7 +107,7 @@ wire::CopyDelta Orders::delta(size_t master, Nanos now) {
   delta.dry_run = node_.replication().dry_run().number;
   delta.hot = node_.replication().take_hot();
   delta.done = pulls_.take_done();
-  scan_.offer(instructions_, now, &delta);
+  scan_.add_next_batch(instructions_, now, &delta);
   return delta;
 }
 
@@ -118,7 +118,7 @@ void Orders::list_blocks(Nanos now) {
   const auto scope =
       instructions_.scans_all ? Replicas::Scope::kAll : node_.replication().drain().scope;
   lock.unlock();
-  ReplicaScan scan(number, node_.blocks().replicas.offers(scope, now), now);
+  ReplicaScan scan(number, node_.blocks().replicas.candidates(scope, now), now);
   lock.lock();
   if (leader == num_leaders_ && number == instructions_.scan) std::swap(scan_, scan);
   node_.report_rounds().wake();
@@ -134,9 +134,10 @@ bool Orders::busy(size_t master) const {
   return leader_ == master && instructions_.busy;
 }
 
-bool Orders::offering(size_t master) const {
+bool Orders::has_scan_batch_due(size_t master) const {
   const std::lock_guard lock(mutex_);
-  return leader_ == master && instructions_.wants_offers && instructions_.scan == scan_.number();
+  return leader_ == master && instructions_.wants_candidates &&
+         instructions_.scan == scan_.number();
 }
 
 uint64_t Orders::under_replicated_blocks() const {

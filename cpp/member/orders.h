@@ -40,7 +40,7 @@ class Orders {
   // Returns true if `master` is the leader and has asked for frequent reports.
   bool busy(size_t master) const;
   // Returns true if `master` is the leader and is waiting for the next batch of a replica scan.
-  bool offering(size_t master) const;
+  bool has_scan_batch_due(size_t master) const;
   // Returns how many under-replicated blocks the leader has counted at this node.
   uint64_t under_replicated_blocks() const;
 

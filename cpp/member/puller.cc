@@ -122,7 +122,7 @@ Puller::Source* Puller::source_of(const Pulls::Pull& pull, std::string* error) {
   if (sources_.size() >= kLinksMax) sources_.clear();
   const auto address = Address::parse(pull.address, error);
   if (!address || (pull.has_other_paths() && address->local())) return nullptr;
-  Link::Wanted wanted = Link::without_namespace(*address, token_);
+  Link::DialOptions wanted = Link::without_namespace(*address, token_);
   wanted.hello.version_min = 2;
   wanted.only_epoch = order.epoch;
   wanted.stall = pull.has_other_paths() ? timing.copies.pull_stall : 0;

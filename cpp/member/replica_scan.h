@@ -14,30 +14,32 @@ namespace kvstore {
 class ReplicaScan {
  public:
   ReplicaScan() = default;
-  ReplicaScan(uint64_t number, std::vector<wire::Offer> offers, Nanos now)
-      : number_(number), offers_(std::move(offers)), began_(now) {}
+  ReplicaScan(uint64_t number, std::vector<wire::ReplicaCandidate> candidates, Nanos now)
+      : number_(number), candidates_(std::move(candidates)), began_(now) {}
 
   uint64_t number() const { return number_; }
 
   // Adds the next batch of blocks to a report, if the master has asked for more of this scan.
-  void offer(const wire::CopyInstructions& instructions, Nanos now, wire::CopyDelta* delta) {
-    if (number_ == 0 || instructions.scan != number_ || !instructions.wants_offers) return;
+  void add_next_batch(const wire::CopyInstructions& instructions, Nanos now,
+                      wire::CopyDelta* delta) {
+    if (number_ == 0 || instructions.scan != number_ || !instructions.wants_candidates) return;
     delta->scan = number_;
     last_ = next_;
-    for (uint64_t bytes = 0; next_ < offers_.size() && delta->offers.size() < wire::kOffersMax &&
+    for (uint64_t bytes = 0; next_ < candidates_.size() &&
+                             delta->candidates.size() < wire::kCandidatesMax &&
                              (instructions.counts || bytes < kBatchBytes);) {
-      wire::Offer& next = delta->offers.emplace_back(offers_[next_++]);
+      wire::ReplicaCandidate& next = delta->candidates.emplace_back(candidates_[next_++]);
       if (next.age > 0) next.age += now - began_;  // A pinned block's age stays zero.
       bytes += next.bytes;
     }
-    delta->scan_ends = next_ == offers_.size();
+    delta->scan_ends = next_ == candidates_.size();
   }
   // Returns the keys in the last batch whose entry in `flags` is nonzero. `flags` has one entry per
   // block of that batch.
-  std::vector<BlockKey> pick_offered(std::span<const uint8_t> flags) const {
+  std::vector<BlockKey> pick_from_last_batch(std::span<const uint8_t> flags) const {
     std::vector<BlockKey> keys;
     for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {
-      if (flags[i] != 0) keys.push_back(offers_[last_ + i].key);
+      if (flags[i] != 0) keys.push_back(candidates_[last_ + i].key);
     }
     return keys;
   }
@@ -45,9 +47,9 @@ class ReplicaScan {
  private:
   static constexpr uint64_t kBatchBytes = uint64_t{32} << 20;
   uint64_t number_ = 0;
-  std::vector<wire::Offer> offers_;
+  std::vector<wire::ReplicaCandidate> candidates_;
   Nanos began_ = 0;
-  // These indices into offers_ mark the starts of the previous batch and the next one.
+  // These indices into candidates_ mark the starts of the previous batch and the next one.
   size_t last_ = 0, next_ = 0;
 };
 

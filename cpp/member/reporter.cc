@@ -164,7 +164,7 @@ bool Reporter::takes_plans() const {
 }
 
 Nanos Reporter::pause() const {
-  return agent_.orders.offering(index_) ? 0 : timing.member.report_pause;
+  return agent_.orders.has_scan_batch_due(index_) ? 0 : timing.member.report_pause;
 }
 
 void Reporter::begin_round(Nanos now) {
@@ -184,7 +184,7 @@ void Reporter::begin_round(Nanos now) {
   const auto changes = node_.blocks().take_changes(index_, &sent.resyncs);
   was_restoring_ |= restart.restoring && sent.resyncs;
   if (now - counted_at_ > timing.member.heartbeat) count(now);
-  const bool urgent = sent.version >= 2 && uses_are_urgent();
+  const bool urgent = sent.version >= 2 && usage_is_urgent();
   const bool due = urgent || !applied.empty() || is_report_due(now);
   const auto namespaces = node_.blocks().namespaces.all_if_changed(&sent.namespaces_reported);
   std::vector<wire::Prompt> prompts = take_prompts();
@@ -200,8 +200,8 @@ void Reporter::begin_round(Nanos now) {
   first.prompts = std::move(prompts);
   for (const Namespace* const space : namespaces)
     first.namespaces.push_back({space->digest, space->version.load()});
-  if (sent.version >= 2 && (urgent || now - uses_reported_at_ > timing.member.orders_poll))
-    add_uses(&first, now);
+  if (sent.version >= 2 && (urgent || now - usage_reported_at_ > timing.member.orders_poll))
+    add_usage(&first, now);
   first.revocations = agent_.options.revocations->all_if_changed(&sent.revocations_reported);
   first.matches = agent_.matches.take(index_, now);
   if (!sent.resyncs) sent.unsent.back().copies = std::move(sent.delta);
@@ -296,24 +296,24 @@ void Reporter::count(Nanos now) {
 
 // Returns true if the node must report its memory usage now: either a pin request needs it for a
 // quota check, or a burst of puts has made the last report stale.
-bool Reporter::uses_are_urgent() {
-  const uint64_t wanted = node_.report_rounds().uses_wanted();
+bool Reporter::usage_is_urgent() {
+  const uint64_t wanted = node_.report_rounds().usage_requests();
   const uint64_t committed =
       node_.blocks().table.counters().committed_bytes.load() - committed_reported_;
-  return std::exchange(uses_wanted_, wanted) != wanted ||
+  return std::exchange(usage_requests_, wanted) != wanted ||
          committed >= node_.segment().bytes() / kBurstShare;
 }
 
-void Reporter::add_uses(wire::Report* report, Nanos now) {
-  std::vector<wire::NamespaceUse> uses = node_.blocks().quotas.uses();
-  const std::vector<wire::NamespaceUse>& before = connection_.uses_reported;
-  for (size_t i = 0; i < uses.size(); ++i) {
-    if (i >= before.size() || uses[i] != before[i]) report->uses.push_back(uses[i]);
+void Reporter::add_usage(wire::Report* report, Nanos now) {
+  std::vector<wire::NamespaceUsage> usage = node_.blocks().quotas.usage();
+  const std::vector<wire::NamespaceUsage>& before = connection_.usage_reported;
+  for (size_t i = 0; i < usage.size(); ++i) {
+    if (i >= before.size() || usage[i] != before[i]) report->usage.push_back(usage[i]);
   }
   report->wants_quotas = true;
   committed_reported_ = node_.blocks().table.counters().committed_bytes.load();
-  connection_.uses_reported = std::move(uses);
-  uses_reported_at_ = now;
+  connection_.usage_reported = std::move(usage);
+  usage_reported_at_ = now;
 }
 
 // ---- replies -----------------------------------------------------------------------------------
@@ -346,8 +346,8 @@ bool Reporter::on_reply(wire::Reported reply, Nanos now) {
   has_work |= agent_.restoration.on_reply(sent.version >= 4 ? reply.recorded : reply.knows_versions,
                                           dial(), now);
   if (reply.has_quotas) {
-    Quotas::Uses own;
-    for (const wire::NamespaceUse& each : sent.uses_reported) {
+    Quotas::UsageByTenant own;
+    for (const wire::NamespaceUsage& each : sent.usage_reported) {
       wire::Use& sum = own[each.label.tenant];
       sum = {sum.dram + each.use.dram, sum.ssd + each.use.ssd, sum.pinned + each.use.pinned};
     }

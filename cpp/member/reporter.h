@@ -59,7 +59,7 @@ class Reporter {
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;
-    std::vector<wire::NamespaceUse> uses_reported;
+    std::vector<wire::NamespaceUsage> usage_reported;
     // These ids identify the deferred block removals that the node has received from the master but
     // not yet acknowledged.
     std::vector<uint64_t> unacknowledged;
@@ -71,8 +71,8 @@ class Reporter {
   std::vector<wire::Prompt> take_prompts();
   void describe(wire::Report* report, Nanos now) const;
   void count(Nanos now);
-  bool uses_are_urgent();
-  void add_uses(wire::Report* report, Nanos now);
+  bool usage_is_urgent();
+  void add_usage(wire::Report* report, Nanos now);
   void apply(std::span<const wire::NamespaceVersion> versions, std::span<const wire::Missed> missed,
              Nanos now);
 
@@ -86,10 +86,10 @@ class Reporter {
   Advertised advertised_;
   wire::NodeCounts counts_;
   TierUsage tier_;
-  Nanos counted_at_ = 0, replied_at_ = 0, uses_reported_at_ = 0;
+  Nanos counted_at_ = 0, replied_at_ = 0, usage_reported_at_ = 0;
   uint32_t drain_reported_ = 0;
   bool was_restoring_ = true;
-  uint64_t uses_wanted_ = 0, committed_reported_ = 0;
+  uint64_t usage_requests_ = 0, committed_reported_ = 0;
   std::string logged_;  // The last logged error is kept to suppress repeats.
   Nanos logged_at_ = 0;
 };

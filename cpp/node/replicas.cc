@@ -41,9 +41,9 @@ void Replicas::remove_moved(std::span<const BlockKey> keys) {
   }
 }
 
-std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
+std::vector<wire::ReplicaCandidate> Replicas::candidates(Scope scope, Nanos now) const {
   // A deque avoids the large reallocations that a vector would make under a stripe's lock.
-  std::deque<std::pair<Stamp, wire::Offer>> all;
+  std::deque<std::pair<Stamp, wire::ReplicaCandidate>> all;
   const auto add = [&](const BlockTable::Scanned& one) {
     const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
     if (scope != Scope::kReplicated || one.replicas > 1)
@@ -53,7 +53,7 @@ std::vector<wire::Offer> Replicas::offers(Scope scope, Nanos now) const {
   for (uint32_t number = 0; number < kStripes; ++number)
     table_.scan(number, nullptr, scope != Scope::kMemory, add);
   std::ranges::sort(all, std::greater(), [](const auto& one) { return one.first; });
-  std::vector<wire::Offer> sorted(all.size());
+  std::vector<wire::ReplicaCandidate> sorted(all.size());
   std::ranges::transform(all, sorted.begin(), [](const auto& one) { return one.second; });
   return sorted;
 }

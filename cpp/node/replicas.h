@@ -27,7 +27,7 @@ class Replicas {
   // Selects the blocks to offer: those that need several replicas, those in DRAM, or all.
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
   // Returns the blocks that other nodes could copy, the most recently used first.
-  std::vector<wire::Offer> offers(Scope scope, Nanos now) const;
+  std::vector<wire::ReplicaCandidate> candidates(Scope scope, Nanos now) const;
   // Finds the blocks with this key in all namespaces, for sending to another node, and appends them
   // to `*lent`. Their access times do not change. The caller must call end_loan() for each block.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);

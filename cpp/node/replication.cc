@@ -61,8 +61,8 @@ void ReplicationState::count_read(const BlockKey& key, uint64_t bytes, uint64_t 
   const bool busy = count(hash_key(key, window)) == kBusyReads;
   if (!near && !busy) return;
   const std::lock_guard lock(mutex_);
-  if (near && hot_.size() < wire::kOffersMax) hot_.push_back({key, bytes, reader});
-  if (busy && hot_.size() < wire::kOffersMax) hot_.push_back({key, bytes, 0});
+  if (near && hot_.size() < wire::kCandidatesMax) hot_.push_back({key, bytes, reader});
+  if (busy && hot_.size() < wire::kCandidatesMax) hot_.push_back({key, bytes, 0});
 }
 
 std::vector<wire::HotBlock> ReplicationState::take_hot() {

@@ -23,8 +23,8 @@ uint64_t ReportRounds::next() {
   return ++wanted_;
 }
 
-void ReportRounds::exchange_uses(Nanos until) {
-  uses_wanted_.fetch_add(1);
+void ReportRounds::exchange_usage(Nanos until) {
+  usage_requests_.fetch_add(1);
   const uint64_t round = next();
   while (state() == State::kAnswers && !done(round) && monotonic_now() < until)
     std::this_thread::sleep_for(std::chrono::microseconds(200));

@@ -35,9 +35,9 @@ class ReportRounds {
   uint64_t next();
   // Sends each tenant's local usage to the masters, and waits until the cluster-wide totals arrive
   // or the deadline passes.
-  void exchange_uses(Nanos until);
-  // Returns how many times exchange_uses() has been called.
-  uint64_t uses_wanted() const { return uses_wanted_.load(); }
+  void exchange_usage(Nanos until);
+  // Returns how many times exchange_usage() has been called.
+  uint64_t usage_requests() const { return usage_requests_.load(); }
   // Returns true once the report numbered `round` has been acknowledged by at least one master, and
   // by every master that is responsive.
   bool done(uint64_t round) const;
@@ -70,7 +70,7 @@ class ReportRounds {
   void publish();  // REQUIRES: mutex_ is held.
 
   std::atomic<State> state_{State::kNoMaster};
-  std::atomic<uint64_t> uses_wanted_{0};
+  std::atomic<uint64_t> usage_requests_{0};
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::array<Master, kMastersMax> masters_;

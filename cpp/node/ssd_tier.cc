@@ -271,7 +271,7 @@ void SsdTier::restore_pins() {
   }
   for (const TierRef ref : restored) disk_of(ref).set_kept(to_disk(ref), false);
   for (size_t disk = 0; !restored.empty() && disk < disks_->size(); ++disk)
-    disks_->disk(disk).note_changed_uses();
+    disks_->disk(disk).journal_changed_metadata();
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {

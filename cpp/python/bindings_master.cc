@@ -106,7 +106,7 @@ void bind_members(MasterClass& master) {
            }),
            py::arg("seed"), py::arg("suspect_ns") = SilenceLimits().suspect,
            py::arg("repair_ns") = SilenceLimits().lost,
-           py::arg("strike_off_ns") = SilenceLimits().struck_off)
+           py::arg("strike_off_ns") = SilenceLimits().expiry)
       .def("join",
            [](Master& self, uint64_t epoch, std::string address, std::string host,
               uint64_t capacity_bytes) {
@@ -119,11 +119,11 @@ void bind_members(MasterClass& master) {
       .def("forget", &Master::forget)
       .def("tick",
            [](Master& self) {
-             std::vector<std::pair<NodeNumber, std::string>> struck_off;
+             std::vector<std::pair<NodeNumber, std::string>> expired;
              for (const wire::ClusterNode& node :
                   without_gil_if(true, [&] { return self.tick(monotonic_now()); }))
-               struck_off.emplace_back(node.number, shown(node.address));
-             return struck_off;
+               expired.emplace_back(node.number, shown(node.address));
+             return expired;
            })
       .def("members",
            [](const Master& self) {

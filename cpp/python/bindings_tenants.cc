@@ -24,7 +24,7 @@ py::list uses(Master& master, bool own) {
     matched[count.digest].requested += count.requested;
     matched[count.digest].hits += count.hits;
   }
-  for (const wire::NamespaceUse& sum : master.tenancy.list()) {
+  for (const wire::NamespaceUsage& sum : master.tenancy.list()) {
     py::dict counts;
     counts["blocks"] = sum.blocks;
     counts["dram_bytes"] = sum.use.dram;

@@ -353,11 +353,11 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
     auto* const results = by_key ? &applied.results : nullptr;
     try {
       if (pins_in_quota)
-        node.report_rounds().exchange_uses(monotonic_now() + timing.server.pin_report);
+        node.report_rounds().exchange_usage(monotonic_now() + timing.server.pin_report);
       applied.count = static_cast<uint32_t>(context.store->apply(
           operation, message.keys, message.wait_ns, results, {message.ttl_ns, message.soft}));
       if (pins_in_quota)
-        node.report_rounds().exchange_uses(monotonic_now() + timing.server.pin_report);
+        node.report_rounds().exchange_usage(monotonic_now() + timing.server.pin_report);
     } catch (const NotJournaled&) {
       applied.lasts = false;
     }

@@ -317,8 +317,8 @@ struct Report {
   NodeState state{};
   CopyDelta copies{};
   bool wants_quotas = false;
-  std::vector<NamespaceUse> uses{};  // Only namespaces whose usage has changed are listed.
-  void fields2(auto& c) { c(state)(copies)(wants_quotas).list(uses, kNamespacesMax, 60); }
+  std::vector<NamespaceUsage> usage{};  // Only namespaces whose usage has changed are listed.
+  void fields2(auto& c) { c(state)(copies)(wants_quotas).list(usage, kNamespacesMax, 60); }
   // The node sends all its token revocations whenever any of them has changed.
   std::vector<Revocation> revocations{};
   // This is the version of the token revocation list that the node has applied.
@@ -337,7 +337,7 @@ struct Report {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
     c(restart).list(eviction_records, kEvictionRecordsMax, 9)(policy);
     c(planned_bytes)(block_bytes)(state.load.spare_bytes);
-    for (NamespaceUse& use : uses) c(use.dram_evictions)(use.ssd_evictions);
+    for (NamespaceUsage& use : usage) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
   }
   // The node acknowledges deferred block removals by their ids (Missed::name), once it has applied

@@ -1,5 +1,5 @@
 // These messages copy blocks between nodes, since wire version 2 (docs/wire.md):
-//   1. A node reports an Offer for a block that may need another replica.
+//   1. A node reports an ReplicaCandidate for a block that may need another replica.
 //   2. The master sends an Order to the destination that it chooses.
 //   3. The destination sends a Pull to the source, commits the block, and reports OrderDone.
 #pragma once
@@ -16,7 +16,7 @@
 namespace kvstore::wire {
 
 // One node report proposes at most this many blocks for replication.
-inline constexpr uint32_t kOffersMax = 2048;
+inline constexpr uint32_t kCandidatesMax = 2048;
 // One message lists at most this many recently accessed blocks.
 inline constexpr uint32_t kUsesMax = 16384;
 inline constexpr uint32_t kOrderKeysMax = 1024;
@@ -58,8 +58,8 @@ struct NodeState {
 
 // ---- between a node and the master --------------------------------------------------------------
 
-// With an Offer, a node tells the master that one of its blocks may need another replica.
-struct Offer {
+// With an ReplicaCandidate, a node tells the master that one of its blocks may need another replica.
+struct ReplicaCandidate {
   BlockKey key;
   uint64_t bytes = 0;
   Nanos age = 0;         // The age is the time since the block's last access.
@@ -69,7 +69,7 @@ struct Offer {
 // A UsedBlock tells the master that a client has accessed a replicated block (since wire version
 // 4).
 struct UsedBlock {
-  Offer block;
+  ReplicaCandidate block;
   uint16_t depth = 0;  // The depth is the block's position in its prompt.
   bool was_put = false;
   void fields(auto& c) { c(block)(depth)(was_put); }
@@ -97,15 +97,15 @@ struct CopyDelta {
   // draining.
   uint32_t drain = 0;
   uint64_t hot_room_bytes = 0;
-  // `scan` is the id of the replica scan that found the blocks in `offers`.
+  // `scan` is the id of the replica scan that found the blocks in `candidates`.
   uint64_t scan = 0;
-  std::vector<Offer> offers;
+  std::vector<ReplicaCandidate> candidates;
   bool scan_ends = false;
   std::vector<HotBlock> hot;
   std::vector<OrderDone> done;
   void fields(auto& c) {
-    c(drain)(hot_room_bytes)(scan).list(offers, kOffersMax, 49)(scan_ends);
-    c.list(hot, kOffersMax, 48).list(done, kOrdersMax, 13);
+    c(drain)(hot_room_bytes)(scan).list(candidates, kCandidatesMax, 49)(scan_ends);
+    c.list(hot, kCandidatesMax, 48).list(done, kOrdersMax, 13);
   }
   std::vector<UsedBlock> used{};
   // If true, the node's log of block accesses overflowed, so the `used` list is incomplete.
@@ -168,14 +168,16 @@ struct CopyInstructions {
   // If true, the master only wants to count the node's blocks. Nothing will be copied, so the usual
   // limit on the total size of the listed blocks does not apply.
   bool counts = false;
-  bool wants_offers = false;
+  bool wants_candidates = false;
   // If true, blocks are being copied somewhere in the cluster, so even an idle node should report
   // often. A node receives its copy orders only in the replies to its reports.
   bool busy = false;
   std::vector<Order> orders;
   // If the node is being drained, this field reports the progress.
   DrainProgress drain;
-  void fields(auto& c) { c(scan)(counts)(wants_offers)(busy).list(orders, kOrdersMax, 26)(drain); }
+  void fields(auto& c) {
+    c(scan)(counts)(wants_candidates)(busy).list(orders, kOrdersMax, 26)(drain);
+  }
   // If true, the node must list all its blocks, so that the master can count how many would be lost
   // without the node.
   bool scans_all = false;
@@ -188,7 +190,9 @@ struct CopyInstructions {
   Nanos eviction_age_min = kNever;
   DryRun dry_run{};
   void fields4(auto& c) {
-    c(scans_all).list(elsewhere, kOffersMax).list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
+    c(scans_all)
+        .list(elsewhere, kCandidatesMax)
+        .list(used, kUsesMax, 52)(eviction_age_min)(dry_run);
   }
 };
 

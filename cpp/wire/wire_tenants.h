@@ -46,8 +46,8 @@ struct Use {
   void fields(auto& c) { c(dram)(ssd)(pinned); }
 };
 
-// A node reports each namespace's usage to the master in a NamespaceUse.
-struct NamespaceUse {
+// A node reports each namespace's usage to the master in a NamespaceUsage.
+struct NamespaceUsage {
   std::string digest;
   Label label;
   Use use;
@@ -56,7 +56,7 @@ struct NamespaceUse {
   uint64_t read_bytes = 0, put_bytes = 0;
   // Evictions are counted since the node started. Report::fields3() encodes these two fields.
   uint64_t dram_evictions = 0, ssd_evictions = 0;
-  bool operator==(const NamespaceUse&) const = default;
+  bool operator==(const NamespaceUsage&) const = default;
   bool has_blocks() const { return blocks > 0 || use.ssd > 0; }
   void fields(auto& c) { c(digest, 32)(label)(use)(blocks)(read_bytes)(put_bytes); }
 };

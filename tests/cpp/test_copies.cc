@@ -43,7 +43,7 @@ class SmallCluster : public Cluster {
   }
   size_t replicas(uint32_t block) const {
     return static_cast<size_t>(std::ranges::count_if(running(), [&](const NodeProcess* node) {
-      return std::ranges::count(node->blocks(), key_of(block), &wire::Offer::key) > 0;
+      return std::ranges::count(node->blocks(), key_of(block), &wire::ReplicaCandidate::key) > 0;
     }));
   }
   wire::DrainProgress drain(size_t at, Nanos time) {
@@ -71,7 +71,7 @@ TEST_CASE("repair waits for the silence, goes youngest first, and restores the c
   CHECK(cluster.num_ordered == 20);
   CHECK(cluster.under_replicated_blocks() == 0);
   const auto kept =
-      cluster.node(2).blocks().replicas.offers(Replicas::Scope::kReplicated, cluster.now());
+      cluster.node(2).blocks().replicas.candidates(Replicas::Scope::kReplicated, cluster.now());
   REQUIRE(kept.size() == 20);  // A copy preserves the block's target replica count and its age.
   CHECK(std::abs(kept.back().age - 30 * kSecond) < 2 * kSecond);
 }

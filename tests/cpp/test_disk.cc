@@ -187,9 +187,9 @@ TEST_CASE("a tier's blocks are matched, listed, reported and lent without a prom
     CHECK(view[199] == TierKind::kMemory);
 
     blocks.table.want(blocks.stripes.name(key_of(0), tiers.store->session().space()), 3);
-    const auto offers = blocks.replicas.offers(Replicas::Scope::kReplicated, 0);
-    REQUIRE(offers.size() == 1);
-    CHECK(offers[0].key == key_of(0));
+    const auto candidates = blocks.replicas.candidates(Replicas::Scope::kReplicated, 0);
+    REQUIRE(candidates.size() == 1);
+    CHECK(candidates[0].key == key_of(0));
     std::vector<LentBlock> lent;
     blocks.replicas.lend(key_of(0), 0, &lent);
     REQUIRE(lent.size() == 1);

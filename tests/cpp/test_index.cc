@@ -33,25 +33,25 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
   constexpr NodeNumber kNodes = 7;
   std::mt19937_64 random(3);
   Index index(random());
-  std::map<NodeNumber, Incarnation> lives;
+  std::map<NodeNumber, Incarnation> is_alive;
   std::map<NodeNumber, std::map<uint32_t, TierKind>> held;
   for (int step = 0; step < 20'000; ++step) {
     const auto node = static_cast<NodeNumber>(random() % kNodes);
     const uint64_t dice = random() % 1000;
-    if (!lives.contains(node)) {
-      lives[node] = index.begin(node);
+    if (!is_alive.contains(node)) {
+      is_alive[node] = index.begin(node);
     } else if (dice < 2) {
-      index.strike_off(node);
-      apply(index, lives[node], {{key_of(1)}});  // The index must ignore this late report.
-      lives.erase(node);
+      index.expire_node(node);
+      apply(index, is_alive[node], {{key_of(1)}});  // The index must ignore this late report.
+      is_alive.erase(node);
       held.erase(node);
     } else if (dice < 6) {  // The node resyncs: a new snapshot is built, and replaces the old one.
       const Incarnation fresh = index.begin(node);
       std::vector<BlockEvent> events;
       for (const auto& [key, tier] : held[node]) events.push_back({shards[key], tier});
       apply(index, fresh, events);
-      index.end(lives[node]);
-      lives[node] = fresh;
+      index.end(is_alive[node]);
+      is_alive[node] = fresh;
     } else if (dice < 10) {
       index.sweep();
     } else {
@@ -63,7 +63,7 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
         held[node].erase(key);
         if (tier != TierKind::kNone) held[node].emplace(key, tier);
       }
-      apply(index, lives[node], events);
+      apply(index, is_alive[node], events);
     }
     if (step % 50 != 0) continue;
     const auto located = index.locate(shards, false);
@@ -98,7 +98,7 @@ TEST_CASE("random reports of nodes that come and go agree with a map") {
       REQUIRE(holders.empty() == (writer == 0));
     }
   }
-  for (NodeNumber node = 0; node < kNodes; ++node) index.strike_off(node);
+  for (NodeNumber node = 0; node < kNodes; ++node) index.expire_node(node);
   // Two passes are needed, because the first may start in the middle of the index.
   for (int rounds = 0; rounds < 2;) rounds += index.sweep() ? 1 : 0;
   CHECK(index.usage().keys == 0);

@@ -100,7 +100,8 @@ TEST_CASE("unpins cost no write once all pins of their namespace are to end") {
   member_records.await_store();
   member_records.activate(record_of(1));
   member_records.forget(1);
-  const wire::Defer unpins{true, std::vector<BlockKey>(MemberRecords::kStruckOffKeysMax + 1), {1}};
+  const wire::Defer unpins{
+      true, std::vector<BlockKey>(MemberRecords::kExpiredMemberKeysMax + 1), {1}};
   member_records.defer("", kOurs, unpins);
   sync(member_records, stored);
   member_records.defer("", kOurs, unpins);

@@ -22,11 +22,11 @@ struct Census {
   };
   explicit Census(const Cluster& cluster) {
     for (NodeProcess* const node : cluster.running()) {
-      for (const wire::Offer& offer : node->blocks()) {
-        Block& block = blocks[number_of(offer.key)];
+      for (const wire::ReplicaCandidate& candidate : node->blocks()) {
+        Block& block = blocks[number_of(candidate.key)];
         block.holders.push_back(node);
-        block.age = std::min(block.age, offer.age);
-        block.wanted = std::max(block.wanted, offer.replicas);
+        block.age = std::min(block.age, candidate.age);
+        block.wanted = std::max(block.wanted, candidate.replicas);
       }
     }
   }
@@ -327,7 +327,8 @@ inline std::vector<uint32_t> differences(const MasterProcess& master, const Node
         indexed.insert(number_of(key));
     }
   }
-  for (const wire::Offer& offer : node.blocks()) held.insert(number_of(offer.key));
+  for (const wire::ReplicaCandidate& candidate : node.blocks())
+    held.insert(number_of(candidate.key));
   std::vector<uint32_t> differ;
   std::ranges::set_symmetric_difference(indexed, held, std::back_inserter(differ));
   return differ;

@@ -71,8 +71,8 @@ class NodeProcess : public Process {
     if (tier_ != nullptr) tier_->step();
     world_.scheduler.raise(has_changes_);
   }
-  std::vector<wire::Offer> blocks() const {
-    return node->blocks().replicas.offers(Replicas::Scope::kAll, world_.now());
+  std::vector<wire::ReplicaCandidate> blocks() const {
+    return node->blocks().replicas.candidates(Replicas::Scope::kAll, world_.now());
   }
 
   const uint64_t epoch = random_id().low | 1;
@@ -225,11 +225,11 @@ class NodeProcess : public Process {
     listener_->close();
     for (const auto& fiber : std::span(fibers_).first(fibers_.size() - 1))
       world_.scheduler.cancel(fiber);
-    const std::vector<wire::Offer> before = blocks();
+    const std::vector<wire::ReplicaCandidate> before = blocks();
     stays = agent->prepare_stop(world_.now());
-    const std::vector<wire::Offer> after = blocks();
-    for (const wire::Offer& block : before) {
-      if (std::ranges::count(after, block.key, &wire::Offer::key) == 0)
+    const std::vector<wire::ReplicaCandidate> after = blocks();
+    for (const wire::ReplicaCandidate& block : before) {
+      if (std::ranges::count(after, block.key, &wire::ReplicaCandidate::key) == 0)
         world_.on_erase(number_of(block.key), host);
     }
     for (MasterLink& link : links_) {

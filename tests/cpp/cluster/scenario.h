@@ -382,9 +382,11 @@ class Scenario {
     copies_.begin_calm();
     if (&restarts != &node && restarts.options.keep_pool_ns > 0 &&
         cluster.limits.struck_off > 60 * kSecond && scheduler_.chance(50)) {
-      for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
+      for (const wire::ReplicaCandidate& candidate : restarts.process->blocks())
+        away.insert(number_of(candidate.key));
       operator_.stop(restarts);
-      for (const wire::Offer& offer : restarts.process->blocks()) away.insert(number_of(offer.key));
+      for (const wire::ReplicaCandidate& candidate : restarts.process->blocks())
+        away.insert(number_of(candidate.key));
     }
     const uint64_t kind = scheduler_.draw(5);
     if (kind == 0) operator_.kill(node);
