@@ -87,9 +87,9 @@ class Scenario {
     const auto policy =
         static_cast<PolicyKind>(scheduler_.chance(60) ? 0 : scheduler_.draw(std::size(kPolicies)));
     replicas_ = static_cast<uint8_t>(scheduler_.chance(60) ? 2 : 1 + scheduler_.draw(3));
-    cluster.limits.struck_off = scheduler_.chance(50)
+    cluster.limits.expiry = scheduler_.chance(50)
                                     ? scheduler_.draw_time(6 * kSecond, 20 * kSecond)
-                                    : cluster.limits.struck_off;
+                                    : cluster.limits.expiry;
     for (size_t i = 0; i < num_masters; ++i) {
       MasterHost& master = cluster.add_master(nics);
       if (mixed && scheduler_.chance(30)) master.version = std::max<uint16_t>(3, oldest);
@@ -115,7 +115,7 @@ class Scenario {
     cluster.log("the set-up has ", kStates[static_cast<size_t>(cluster.etcd.kind)], ", ",
                 +replicas_, " replicas, ", nics, " NICs a host, the policy ",
                 kPolicies[static_cast<size_t>(policy)], has_quota ? ", a quota" : "",
-                ", and strikes off after ", cluster.limits.struck_off / kSecond, " s");
+                ", and strikes off after ", cluster.limits.expiry / kSecond, " s");
     for (MasterHost& master : cluster.masters) cluster.start(master);
     for (NodeHost& node : cluster.nodes) cluster.start(node);
   }
@@ -381,7 +381,7 @@ class Scenario {
     std::set<uint32_t> away;
     copies_.begin_calm();
     if (&restarts != &node && restarts.options.keep_pool_ns > 0 &&
-        cluster.limits.struck_off > 60 * kSecond && scheduler_.chance(50)) {
+        cluster.limits.expiry > 60 * kSecond && scheduler_.chance(50)) {
       for (const wire::ReplicaCandidate& candidate : restarts.process->blocks())
         away.insert(number_of(candidate.key));
       operator_.stop(restarts);
