@@ -8,7 +8,7 @@
 namespace kvstore {
 namespace {
 
-// A member that joined over gRPC has no stored record.
+// Nodes that joined over gRPC are not saved in the master's state store.
 bool uses_grpc(const Member& member) { return member.node.version == 0; }
 
 bool is_running(const Member& member) {
@@ -56,15 +56,16 @@ Member* MemberRegistry::join(const wire::Join& join, Nanos now, wire::Joined* re
   if (!member_records_.is_known()) member.record.unchecked = join;
   member.record.has_changed = true;
   register_member(member, &join);
-  // Write the record again after the node's first report, which says how peers can reach the node.
+  // The node's first report will say how peers can reach it. Set the flag again, so that the master
+  // persists that information too.
   member.record.has_changed = true;
   reply->missed = take_missed(member);
   return &member;
 }
 
-// Returns true if the node must not join yet, because its disk may be a clone (such as a volume
-// snapshot) of another node's disk. The clone and the original look alike until the original is
-// written to, so the node must wait.
+// Returns true if the joining node's disk may be a clone, such as a restored volume snapshot. The
+// node is then kept out, because a clone may hold blocks that were removed from the original. The
+// master can tell the two disks apart only after a write to the original.
 bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wire::Joined* reply) {
   bool must_wait = false;
   for (const auto& [number, other] : members_.table()) {
@@ -77,16 +78,16 @@ bool MemberRegistry::may_have_copied_disk(const wire::Join& join, Nanos now, wir
     // clone.
     if (share_address(other->node, join.self)) continue;
     if (is_running(*other)) reply->twin = other->node.address;
-    // Make the joining node wait if another node with the same disk id reported recently. That node
-    // may still be running and about to reconnect.
+    // Another node has the same disk id. If that node reported recently, it may be about to
+    // reconnect. Make the joining node wait, so that the two do not run at the same time.
     must_wait |= !join.disks.empty() && now - other->reported_at < timing.master.settling &&
                  now >= other->restarts_until;
   }
   std::vector<uint64_t> old_disks =
       outdated(join.disks, member_records_.find(join.self.epoch) != nullptr);
   must_wait |= !old_disks.empty();
-  // A node exits when it is told that its disks are outdated. Tell it only while the master's state
-  // store is readable, so that the verdict rests on current data.
+  // A node exits when it hears that its disks are outdated, so the master must be sure. While the
+  // state store is unreachable, the master's own data may be stale, so the node just waits.
   if (member_records_.error().empty()) reply->outdated = std::move(old_disks);
   return must_wait || !reply->twin.empty();
 }
@@ -97,15 +98,15 @@ std::vector<uint64_t> MemberRegistry::outdated(std::span<const DiskHistory> disk
   for (const DiskHistory& disk : disks) {
     const auto latest = member_records_.position_of(disk.disk);
     if (!latest || disk.runs.empty() || disk.includes(*latest)) continue;
-    // The disk only looks outdated if this same process reported the newer journal position. That
-    // happens when the node reports to another master while its Join request is pending.
+    // The disk looks outdated, but that can be a false alarm. While its Join request waited here,
+    // the same node process may have reported newer writes to another master.
     if (!is_member || latest->run != disk.runs.back().run) ids.push_back(disk.disk);
   }
   return ids;
 }
 
-// Persists the journal positions of the node's disks. Skips a disk whose stored position came from
-// another node process, because that process now owns the disk.
+// Persists how far the node has written each disk's journal, so that an older snapshot of the disk
+// can be detected. Skips any disk that another node process has taken over.
 void MemberRegistry::store_positions(const Member& member) {
   for (const auto& [disk, position] : member.record.positions) {
     const auto stored = member_records_.position_of(disk);
@@ -114,9 +115,9 @@ void MemberRegistry::store_positions(const Member& member) {
   }
 }
 
-// Returns which blocks a joining node must drop (kEverything or kDisks), or null for none. If the
-// node's record has been erased, the master no longer knows which blocks were removed during its
-// absence, so any of them could be stale.
+// The master eventually forgets an offline node, along with the remove requests that the node
+// missed. If such a node rejoins, any of its blocks may be stale. Returns what the joining node must
+// drop: all blocks (kEverything), its SSD blocks (kDisks), or nothing (null).
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
@@ -133,9 +134,9 @@ const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   return std::ranges::any_of(join.storage, is_lost) ? wire::Missed::kDisks : nullptr;
 }
 
-// Handles a node that comes back from an upgrade without its disks. The master cannot tell whether
-// disks from before wire version 5 are stale, so it records that they must be emptied if they ever
-// return.
+// A node's disks may be missing when it restarts for an upgrade to wire version 5. Those disks keep
+// the old format, so the master could not tell later whether their blocks are stale. This function
+// saves an instruction to empty the disks if they ever come back.
 void MemberRegistry::keep_older_disks(const Member& member) {
   const std::vector<uint64_t>& own = member.record.storage;
   for (const auto& [epoch, record] : std::map(member_records_.records())) {
@@ -151,10 +152,10 @@ void MemberRegistry::keep_older_disks(const Member& member) {
   }
 }
 
-// tick() persists the disk journal positions of stopped nodes only. Those of running nodes change
-// too often.
 void MemberRegistry::tick(bool leads, Nanos now) {
   for (const auto& [number, member] : members_.table()) {
+    // Once a node has stopped, persist how far it wrote each disk's journal. While the node runs,
+    // that number changes too often to persist.
     if (!is_running(*member)) store_positions(*member);
     const Nanos left = member->reported_at + timing.master.absence - now;
     if (!member->node.suspect || !can_be_owed(*member) || left > timing.master.fence) continue;
@@ -192,8 +193,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     if (const char* const lost = join == nullptr ? nullptr : lost_removals(*join))
       member_records_.defer_all(member.node.epoch, lost);
     if (join != nullptr && join->self.version >= 5 && join->disks.empty()) keep_older_disks(member);
-    // Keep the stored address unless the node itself has changed. Two masters may know the node by
-    // different addresses, and would otherwise keep overwriting each other's record.
+    // Two masters may know this node by different addresses, and could overwrite each other in the
+    // state store forever. So keep the stored address until the node rejoins or reports a change.
     MemberRecords::Record record{member.node, member.state.route, member.record.storage};
     if (known != nullptr && !member.record.has_changed)
       record = {known->node, known->route, member.record.storage};
@@ -205,8 +206,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    // Only a Join request may replace a node that is still responsive. A periodic report may not,
-    // because it could be stale.
+    // A periodic report may be stale, so it must not push a responsive node out of the cluster. Only
+    // a Join request may do that.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -219,15 +220,16 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
   publish();
 }
 
-// Retires the old node, `before`, because a new node now uses its address. The old node's record is
-// kept if its disks or DRAM pool could reappear at another address.
+// Retires the node `before`, because a new node has taken its address. If the old node's blocks can
+// survive a restart, the state store keeps its entry. That node may still come back at another
+// address.
 void MemberRegistry::give_up_address(const Member& before, const Member& member) {
   const std::vector<uint64_t>& storage = before.record.storage;
   if (storage.empty()) return member_records_.erase(before.node.epoch);
   member_records_.forget(before.node.epoch);
   const auto is_disk = [&](uint64_t id) { return member_records_.position_of(id).has_value(); };
-  // The new node is on the same host but did not take over the old node's DRAM pool, so treat that
-  // pool's blocks as lost.
+  // A diskless node restarted on the same host, but did not inherit its old DRAM pool. Treat that
+  // pool as lost. If a node ever joins with the pool, it must drop all the blocks.
   if (member_records_.is_known() && before.node.version >= 5 && before.host == member.host &&
       std::ranges::none_of(storage, is_disk))
     member_records_.defer_all(before.node.epoch, wire::Missed::kEverything);
@@ -242,7 +244,7 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   const bool has_mark =
       report.stale_mark != 0 && record.is_stored && can_be_owed(member) &&
       member_records_.defer_all(member.node.epoch, wire::Missed::kDisks, report.stale_mark);
-  // A node before wire version 4 sends its disk or pool id only in reports, not when it joins.
+  // Nodes older than wire version 4 join without a disk or pool id, so take the id from the report.
   if (record.storage.empty() && report.counts.disk_id != 0) {
     record.storage = {report.counts.disk_id};
     record.has_changed = true;
@@ -261,8 +263,8 @@ void MemberRegistry::on_report(Member& member, const wire::Report& report, wire:
   reply->stale_mark = record.is_stored && has_mark ? report.stale_mark : 0;
 }
 
-// Nodes of wire version 4 do not understand the order to drop all blocks, so this function replaces
-// it with one order per namespace.
+// A node of wire version 4 does not understand the instruction "drop all blocks". This function
+// tells the node to drop each of its namespaces instead.
 void MemberRegistry::spell_out(const Member& member, const wire::Report& report) {
   std::vector<uint64_t> names;
   for (const wire::Missed* const missed : member_records_.missed_by(member.node.epoch)) {
@@ -276,8 +278,8 @@ void MemberRegistry::spell_out(const Member& member, const wire::Report& report)
   member_records_.on_applied(member.node.epoch, names);
 }
 
-// Returns the block removals that the node missed while offline and has not been sent on this
-// connection.
+// Returns the remove requests that the node missed while it was offline. Each request is returned
+// only once per connection.
 std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
   std::vector<wire::Missed> unsent;
   std::vector<uint64_t> names;
@@ -287,8 +289,8 @@ std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
     if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
   }
   member.record.missed_sent = {names.begin(), names.end()};
-  // Nodes older than wire version 4 cannot apply deferred block removals, so expect no
-  // acknowledgement.
+  // A node older than wire version 4 cannot replay the remove requests that it missed. It will never
+  // acknowledge them, so mark them as done now.
   if (member.node.version < 4) member_records_.on_applied(member.node.epoch, names);
   return unsent;
 }
@@ -336,8 +338,8 @@ void MemberRegistry::publish() {
   }
   stores_removals_.store(member_records_.is_durable() && member_records_.is_known());
   durable_.store(stores_removals_.load() && all_apply);
-  // Clients read any_forgotten_ and digest_ only when they fetch the node list, so make them fetch
-  // it again if either value has changed.
+  // Clients cache two values with the node list: the membership hash, and whether offline nodes may
+  // hold blocks. If either value changes, make the clients fetch the list again.
   const bool any_forgotten = !member_records_.to_defer_for(wire::Missed::kEverything).empty();
   const bool has_changed = any_forgotten_.exchange(any_forgotten) != any_forgotten;
   if (digest_.exchange(digest | 1) != (digest | 1) || has_changed) members_.note_change();
@@ -384,8 +386,6 @@ MemberRecords::Writes MemberRegistry::take_writes() {
   return member_records_.take_writes();
 }
 
-// A node that still reports to this master stays in the member table, even if another master has
-// recorded it as gone. The node's next report makes its record active again.
 std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
                                                  const MemberRecords::Stored& stored, bool rewound,
                                                  Nanos now) {
@@ -402,6 +402,8 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
     }
     const uint64_t epoch = member->node.epoch;
     const MemberRecords::Record* const record = member_records_.find(epoch);
+    // Another master may have marked this node as gone. Keep the node if it still reports to this
+    // master, because its next report will mark it as active again.
     if (!uses_grpc(*member) && member->node.suspect && !member_records_.is_absent(epoch) &&
         (record == nullptr || record->state != MemberRecords::State::kActive))
       members_.remove(number);
@@ -417,9 +419,9 @@ std::vector<std::string> MemberRegistry::on_read(uint64_t ticket,
   return damaged;
 }
 
-// Restoring the state store from a backup can bring back the records of a running node's earlier
-// processes. This function erases them again, because the node has already applied the block
-// removals that they list.
+// Restoring the state store from a backup can bring back entries for node processes that have since
+// restarted. This function erases those entries again. The restarted nodes have already applied the
+// remove requests that were saved for the old processes.
 void MemberRegistry::erase_revived(const std::map<uint64_t, MemberRecords::Record>& known) {
   for (const auto& [number, member] : members_.table()) {
     if (!is_running(*member) || !member->record.is_stored) continue;

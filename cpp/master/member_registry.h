@@ -1,13 +1,14 @@
 // MemberRegistry keeps the master's in-memory table of nodes (members.h) in sync with the persisted
-// list (member_records.h). Unresponsive nodes stay in the table, so that block removals do not
-// overlook them and operators can see them.
+// list (member_records.h). An unresponsive node stays in the table, because it must still be told
+// about removed blocks. Operators also need to see it.
 //
-// A node that was cut off cannot bring a removed block back:
-//   1. Node A stays silent. tick() *fences* it, so that clients stop reading from it.
-//   2. The leader marks A as absent.
-//   3. A client removes key K at the other nodes, and defer() stores the removal for A.
-//   4. A returns. join() waits until A is stored as active, and then replies with the removal.
-//   5. A removes K before it reports any block. Its acknowledgement erases the stored removal.
+// An offline node must not bring back a block that a client has removed. For example:
+//   1. Node A stops reporting, so tick() tells clients not to read from A.
+//   2. The leading master marks A as offline.
+//   3. A client removes block K from the other nodes. defer() saves that request for A.
+//   4. A reconnects. join() waits until the state store lists A as active, and then sends A the
+//      saved request.
+//   5. A removes K before reporting any block. Once A confirms this, the master erases the request.
 //
 // Any thread may call the registry. Methods take Members::lock() unless noted. The class reads no
 // clock: callers pass `now`.
@@ -23,30 +24,31 @@ class MemberRegistry {
   explicit MemberRegistry(Members& members) : members_(members) {}
 
   // ---- REQUIRES: Members::lock() is held for the methods of this section.
-  // Admits a node to the cluster. Returns null if the master must first read the node's missed
-  // block removals from the state store. Also returns null if the node's disk may be a clone of
-  // another node's disk (see `reply`).
+  // Admits a node to the cluster, or returns null if the node cannot join now. For example, the
+  // master may still be waiting for its state store. If the node is refused for using a cloned
+  // disk, `reply` says so.
   Member* join(const wire::Join& join, Nanos now, wire::Joined* reply);
   // Stops clients from reading from nodes that have not reported for a while. The leader later
   // marks those nodes as absent.
   void tick(bool leads, Nanos now);
-  // Updates the member's record from a report, and fills in the membership fields of the reply.
+  // Updates what the master has persisted about a node, using the node's latest report. Also fills
+  // in the membership fields of `reply`.
   void on_report(Member& member, const wire::Report& report, wire::Reported* reply);
   // Marks the node as offline, so that clients can remove blocks without reaching it. Does nothing
   // if the master cannot save those removals for the node (see can_be_owed()).
   void mark_absent(Member& member);
-  // Returns true if block removals can be deferred while this node is offline. That needs a master
-  // with a state store, and a node of wire version 4 or later.
+  // Returns true if the master can save remove requests while this node is offline, and deliver
+  // them later. The master needs a state store for that, and the node needs wire version 4 or later.
   bool can_be_owed(const Member& member) const;
-  // Removes the node from the table. Its persisted record stays, because the node may return with
-  // its blocks.
+  // Removes the node from the master's in-memory table. The state store keeps its entry for the
+  // node, because the node may come back with its blocks.
   void forget(const Member& member);
   // Removes a node that cannot return with its old blocks, and erases its persisted record.
   void leave(const Member& member);
   const MemberRecords& member_records() const { return member_records_; }
 
   // ---- removals
-  // Fills in the membership digest and flags without taking a lock.
+  // Adds a summary of the cluster's membership to a lookup reply. Takes no lock.
   void describe(wire::Located* located) const;
   struct Deferring {
     uint64_t ticket = 0;
@@ -82,10 +84,11 @@ class MemberRegistry {
 
   Members& members_;
   MemberRecords member_records_;
-  // These are the epochs of rejoining nodes, which must wait until the state store lists them as
-  // active again.
+  // returning_ holds the ids (epochs) of the nodes that are rejoining after being offline. Each must
+  // wait until the state store lists it as active again.
   std::set<uint64_t> returning_;
-  // published_ is the value of member_records_.changes() at the last publish().
+  // publish() saves member_records_.changes() here, so that its next call can return early if
+  // nothing has changed.
   uint64_t published_ = 0;
   std::atomic<uint64_t> digest_{1};
   std::atomic<bool> any_forgotten_{false}, durable_{false}, stores_removals_{false};

@@ -41,11 +41,12 @@ class Members {
   Member* with_epoch(uint64_t epoch) const;
 
   Member& join(wire::ClusterNode self, Nanos now);
-  // Adds a node. If `self.suspect` is set, the node starts out as failed, without waiting for a
-  // timeout.
+  // Adds a node to the table. If `self.suspect` is set, the node counts as unresponsive from the
+  // start, and its blocks do not count as replicas.
   Member& add(wire::ClusterNode self, Nanos now);
   void on_report(Member& member, Nanos now);
-  // Updates the state of silent members, and returns the expired ones for the caller to remove.
+  // Detects the nodes that have stopped reporting. Returns those that have been silent long enough
+  // to expire, which the caller must remove.
   std::vector<NodeNumber> tick(Nanos now);
   void remove(NodeNumber number);
   void note_change();  // Makes clients fetch the node list again.

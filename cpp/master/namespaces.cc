@@ -43,8 +43,9 @@ void Namespaces::on_report(const wire::Report& report,
     if (is_alive) space->nodes[report.node] = each.version;
     raise(space, each.version);
   }
-  // If an expired namespace is in use again, recreate its entry. This is detected from the node's
-  // usage statistics, because a node sends a namespace's version only when it changes.
+  // A namespace may come back into use after it has expired. The node does not resend an unchanged
+  // version number, so the loop above misses that namespace. Find it in the node's usage statistics
+  // instead.
   for (const wire::NamespaceUsage& use : report.usage) {
     Space* const space = is_live(use.digest) ? find(use.digest) : nullptr;
     if (space == nullptr) continue;
@@ -91,7 +92,7 @@ std::vector<wire::NamespaceVersion> Namespaces::changed_since(uint64_t* seen) co
   std::vector<wire::NamespaceVersion> changed;
   if (*seen == changes_) return changed;
   for (const auto& [digest, space] : spaces_) {
-    // Version 1 need not be sent, because every namespace starts with it.
+    // Every namespace starts at version 1, so nodes need to hear only about higher versions.
     if (space.version > 1 && space.changed > *seen) changed.push_back({digest, space.version});
   }
   *seen = changes_;
@@ -102,8 +103,8 @@ std::optional<uint32_t> Namespaces::clear(const std::string& digest, uint32_t le
   const std::lock_guard lock(mutex_);
   Space* const space = find(digest);
   if (space == nullptr) return std::nullopt;
-  // Every namespace starts at version 1, even if the master has not heard of it yet, so a cleared
-  // namespace needs at least version 2.
+  // A namespace that is new to this master has version 0 here, but nodes start it at version 1. So
+  // clearing it must raise the version to at least 2.
   raise(space, std::max({space->version + 1, least, 2U}));
   return space->version;
 }

@@ -28,18 +28,22 @@ class Namespaces {
     // master.
     std::string record;
     uint32_t version = 0;
-    std::vector<NodeNumber> nodes;   // These nodes have reported the namespace.
-    std::vector<NodeNumber> behind;  // These nodes still have an older version.
+    // `nodes` lists the nodes that have this namespace, according to their reports.
+    std::vector<NodeNumber> nodes;
+    // `behind` lists the nodes that have not yet reported the namespace's current version.
+    std::vector<NodeNumber> behind;
   };
 
   void name(const std::string& digest, const std::string& record);
-  // Records the versions in a node's report. `is_live` returns false for an expired namespace.
+  // Records which version of each namespace the reporting node has. The `is_live` callback must
+  // return false for an expired namespace.
   void on_report(const wire::Report& report,
                  const std::function<bool(const std::string&)>& is_live);
   void end(const std::string& digest);
   void forget(const Member& member);
-  // Returns true if an offline node may still hold blocks of the namespace. Such a namespace must
-  // stay listed, so that an operator can clear it. REQUIRES: Members::lock() is held.
+  // Returns true if any node, even an offline one, may still hold blocks of the namespace. Such a
+  // namespace must stay listed, so that an operator can clear it.
+  // REQUIRES: Members::lock() is held.
   bool may_be_held(const std::string& digest, const MemberTable& members,
                    const MemberRecords& member_records) const;
   // Returns the versions that have changed since the cursor `*seen`, and advances the cursor.
@@ -50,17 +54,19 @@ class Namespaces {
   uint32_t version(const std::string& digest) const;  // An unknown namespace has version 1.
   // Adopts a version from the state store, if it is higher than the current one.
   void raise(const std::string& digest, uint32_t version);
-  std::vector<Known> list() const;  // The list may include expired namespaces.
+  // Returns the known namespaces, which may include expired ones.
+  std::vector<Known> list() const;
 
  private:
   struct Space {
     std::string record;
     uint32_t version = 0;
-    // `changed` is the value that changes_ had when the version was last raised.
+    // `changed` is the sequence number of this namespace's latest version change. changed_since()
+    // uses it to find the changes that a node has not seen yet.
     uint64_t changed = 0;
     std::map<NodeNumber, uint32_t> nodes;
-    // `gone` lists the epochs of the nodes that left the cluster while holding blocks of this
-    // namespace version.
+    // `gone` holds the ids (epochs) of the nodes that left the cluster with blocks of this
+    // namespace. Clearing the namespace empties the list.
     std::vector<uint64_t> gone{};
   };
   Space* find(const std::string& digest);

@@ -1,6 +1,8 @@
-// OtherMasters holds the hit statistics and client complaints of the cluster's other masters.
-// Masters do not connect to each other, so the nodes relay this data (member/match_relay.h). All
-// methods are thread-safe. The class reads no clock: callers pass `now`.
+// OtherMasters holds what the cluster's other masters have seen: their hit statistics, and the nodes
+// that their clients had trouble with. Masters do not connect to each other, so the nodes relay this
+// data (member/match_relay.h).
+//
+// All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include <algorithm>
@@ -24,14 +26,15 @@ class OtherMasters {
     uint64_t requested = 0, hits = 0;
   };
 
-  // Returns true once per interval. The caller then gives this master's counts to a node to relay.
+  // Returns true when this master is due to share its statistics with the other masters. Only one
+  // caller per interval gets true.
   bool is_time_to_send(Nanos now) {
     Nanos due = send_at_.load();
     return now >= due && send_at_.compare_exchange_strong(due, now + timing.master.share_counts);
   }
 
-  // Records another master's counters. Updates can arrive out of order, so the higher value is
-  // taken as the newer one. `version` is the wire version of the node that relayed them.
+  // Stores another master's statistics, which a node has relayed. `version` is that node's wire
+  // version.
   void add(const wire::MasterMatches& matches, uint16_t version, Nanos now) {
     const std::lock_guard lock(mutex_);
     std::erase_if(masters_, [&](const auto& each) {
@@ -41,8 +44,8 @@ class OtherMasters {
     master.heard = now;
     master.slow = matches.slow;
     master.period = matches.period;
-    // Prefer statistics relayed by nodes of wire version 5 or later, because older nodes drop some
-    // fields.
+    // Nodes older than wire version 5 drop some fields when they relay statistics. Prefer the
+    // complete statistics from a newer node.
     if (version >= 5) master.whole_until = now + timing.master.shared_counts_ttl;
     if (version >= 5 || now >= master.whole_until) {
       master.complaints = matches.complaints;
@@ -50,6 +53,7 @@ class OtherMasters {
     }
     uint64_t requested = 0;
     for (const wire::MatchCount& count : matches.counts) requested += count.requested;
+    // Updates can arrive out of order. A lower total means an older update, so ignore it.
     if (requested < master.requested) return;
     master.requested = requested;
     master.by_namespace.clear();
@@ -107,9 +111,11 @@ class OtherMasters {
   struct Master {
     Nanos heard = 0, period = 0, whole_until = 0;
     wire::Complaints complaints;
-    uint64_t requested = 0;  // The requested blocks are summed over all namespaces.
+    // `requested` is the number of blocks that clients looked up at this master, in all namespaces.
+    uint64_t requested = 0;
     std::map<std::string, Counts> by_namespace;
-    std::vector<uint64_t> slow;  // Slow nodes are identified by their epochs.
+    // `slow` holds the ids (epochs) of the nodes that this master's clients have found slow.
+    std::vector<uint64_t> slow;
     std::vector<wire::SpaceHitStats> hit_stats;
   };
   static uint64_t total(const std::vector<wire::SpaceHitStats>& spaces) {

@@ -10,11 +10,12 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts the node's next replica scan if one is due. A running scan is allowed to finish, or else
-// frequent membership changes would restart it forever.
+// Starts a scan of the node for under-replicated blocks, if one is due. A running scan is allowed to
+// finish first. Otherwise, frequent membership changes could restart it forever.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
-  // A drain's dry run interrupts the running scan, because an operator is waiting for the result.
+  // An operator who asks for a dry run of a drain is waiting for the answer. So start the dry run at
+  // once, even if that interrupts another scan of the node's blocks.
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
     if (!settled) return;
     if (copies.scan.pass != Pass::kNone) copies.scan_due = 0;
@@ -30,7 +31,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
       return;
     const bool any = std::ranges::any_of(
         members_.table(), [](const auto& row) { return row.second->is_destination(); });
-    // If the master has just started, give destination nodes time to join.
+    // A drain fails if no other node can take the blocks. But a master that has just started may not
+    // know all nodes yet, so give them time to join.
     if (!any && copies.drain.since_join && !settled) return;
     copies.drain.progress.stage =
         any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;
@@ -38,16 +40,17 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
   } else if (!settled) {
     return;
   }
-  // The queue can be cleared, because the new scan will find the same under-replicated blocks and
-  // queue them again, most recently used first.
+  // Clearing the copy queue loses nothing. The new scan finds the same under-replicated blocks and
+  // queues them again, most recently used first.
   if (pass == Pass::kRepair) copies.queue.blocks.clear();
   copies.scan = {pass, next_scan_++, now};
   copies.scan_due = kNever;
   copies.repair_due = false;
 }
 
-// Returns the maximum age of a block that is worth copying off the given node. Every other node
-// would evict an older block at once. Returns kNever if there is no other node.
+// Returns the longest time that an unused block survives on any node except `without`. Copying an
+// older block is pointless, because the receiving node would evict it at once. Returns kNever if no
+// other node can receive copies.
 Nanos CopyScheduler::oldest_age_kept(const Member& without) const {
   Nanos oldest = -1;
   for (const auto& [number, member] : members_.table()) {
@@ -76,12 +79,14 @@ void CopyScheduler::take_candidates(Member& member, const wire::CopyDelta& delta
         copies.queue.blocks.push_back(block);
       continue;
     }
-    // Only a replica on a responsive node that is not draining counts as safe.
+    // Count the block's replicas on other nodes. Leave out unresponsive and draining nodes, because
+    // their replicas may soon be gone.
     const auto elsewhere = std::ranges::count_if(all[i].holders, [&](const Member* holder) {
       return holder != &member && !holder->node.suspect && !holder->drains();
     });
     if (pass == Pass::kDrainCount) instructions->elsewhere.push_back(elsewhere > 0 ? 1 : 0);
-    if (!all[i].has(member)) continue;  // The node has dropped the block since listing it.
+    // Skip a block that the node has dropped since the scan began.
+    if (!all[i].has(member)) continue;
     const size_t others = pass == Pass::kDryRun ? static_cast<size_t>(elsewhere) : all[i].count;
     ++count.blocks;
     if (others >= candidate.replicas) continue;
@@ -114,7 +119,8 @@ void CopyScheduler::end_drain_count(Member& member, Nanos now) {
     copies.scan = {Pass::kDrainCopy, next_scan_++, now};
     return;
   }
-  // If nodes joined or left during this scan, another scan is due, so the drain is not done yet.
+  // Another node may have failed while the drain was counting replicas. The count must then be
+  // repeated before the drain can finish.
   if (copies.scan_due <= now) return;
   const bool failed = std::exchange(drain.failed, false) && drain.progress.left > 0;
   drain.progress.stage = failed ? wire::DrainStage::kFailed : wire::DrainStage::kDone;

@@ -47,7 +47,8 @@ Outcome explain_at_master(Master& master, const wire::Explain& message,
   HitStats& hit_stats = master.hit_stats;
   wire::Explained why = hit_stats.explain(space, message.keys, of_tenant || message.denied, now);
   why.node_away = of_tenant && (master.holdings.any_silent() || hit_stats.lost_node_lately(now));
-  // If a live node holds the block, the caller must have missed because it cannot reach that node.
+  // The client missed this block. If a live node holds it, conclude that the client cannot reach
+  // that node.
   if (!of_tenant && !message.denied && !message.keys.empty() && why.cause != Cause::kNodeAway &&
       master.holdings.holds_all_shards(message.keys.front(), message.ranks))
     why = {0, 0, Cause::kNodeAway, 1, -1, why.remembers};
@@ -65,8 +66,8 @@ void find_runs(Master& master, const wire::Locate& message, wire::Located* locat
   });
 }
 
-// Answers a prefix match for a model with several KV cache groups. Afterwards `message` holds the
-// first group's keys, because only that group counts in the hit statistics.
+// Answers a prefix match for a model with several KV cache groups. Only the first group counts in
+// the hit statistics, so this function also replaces message->keys with that group's keys.
 void find_writers(Master& master, wire::Locate* message, wire::Located* located) {
   const auto find = [&](const wire::Group& group, size_t first, std::span<uint16_t> writers,
                         bool is_prefix) {
@@ -123,8 +124,9 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   const bool changed = located.map_version != message.map_version;
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
-    // Hide offline nodes from clients of wire version 4 or later. Older clients must still see
-    // them, or they would report a block as removed while an offline node still has it.
+    // Clients older than wire version 4 remove a block only from the nodes in this list. They must
+    // see offline nodes too, or they would report success while an offline node still has the block.
+    // Newer clients leave offline nodes to the master.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);
@@ -324,7 +326,7 @@ class MasterService final : public Service {
   const std::shared_ptr<HitStats::Space> space_;
   HitStatsRequests hit_stats_;
   struct Joined {
-    // This is the node that joined over this session. Reports for any other node are refused.
+    // `node` is the node that joined over this session. Reports for any other node are refused.
     std::atomic<NodeNumber> node{0};
     std::atomic<uint64_t> join{0};
   };

@@ -19,14 +19,15 @@ namespace kvstore {
 
 class Tenancy {
  public:
-  // A namespace does not expire while a client's session holds its Handle.
+  // Each client session holds a Handle for its namespace, which keeps the namespace from expiring.
   using Handle = std::shared_ptr<std::monostate>;
   Handle open(const std::string& digest, const wire::Label& label);
 
   // Returns true if the namespace is known and has not expired.
   bool has(const std::string& digest) const;
 
-  // Expires and returns the namespaces that have had no blocks and no clients for a while.
+  // Forgets the namespaces that have had no blocks and no clients for a while, and returns their
+  // digests.
   // REQUIRES: Members::lock() is held for this method and the next two.
   std::vector<std::string> end_idle(const MemberTable& members,
                                     const std::function<bool(const std::string&)>& may_be_held,
@@ -48,10 +49,9 @@ class Tenancy {
     Handle handle = std::make_shared<std::monostate>();
     Nanos idle_since = kNever;
   };
-  // REQUIRES: mutex_ is held for both methods below.
-  // find() creates the namespace if needed, and returns null if the table is full.
+  // Finds or creates a namespace. Returns null if the table is full. REQUIRES: mutex_ is held.
   Space* find(const std::string& digest, const wire::Label& label);
-  void count(const wire::NamespaceUsage& use, bool adds);
+  void count(const wire::NamespaceUsage& use, bool adds);  // REQUIRES: mutex_ is held.
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.

@@ -8,8 +8,10 @@ bool Agent::prepare_stop(Nanos now) {
   if (node.replication().drain().scope != Replicas::Scope::kAll) return true;
   Blocks& blocks = node.blocks();
   blocks.clock.next(now);
+  // The drain has copied these blocks to other nodes. Delete them here, so that a restart does not
+  // bring back duplicates.
   blocks.replicas.remove_moved(node.replication().take_moved());
-  // An offline disk may still hold blocks.
+  // A drained node may still come back with blocks, for example from a disk that is offline now.
   return node.is_restoring() || tier->usage().devices_off > 0 ||
          !blocks.replicas.candidates(Replicas::Scope::kAll, now).empty() ||
          !tier->wait_durable(now + kJournalTimeout);

@@ -22,16 +22,17 @@ struct AgentOptions {
   uint64_t epoch = 0;
   std::string host;
   std::vector<std::string> paths{};  // `paths` lists the node's addresses, if it has several.
-  uint64_t copy_rate = 0;            // The limit is in bytes per second, and zero means unlimited.
-  double hot_fraction = 0;           // Replicas of hot blocks may fill this fraction of the pool.
+  // copy_rate limits block copies between nodes, in bytes per second. Zero means unlimited.
+  uint64_t copy_rate = 0;
+  double hot_fraction = 0;  // Replicas of hot blocks may fill this fraction of the pool.
   std::shared_ptr<Revocations> revocations = std::make_shared<Revocations>();
   LogEvent log{};
   // This callback wakes the requests, such as puts, that wait for the masters to acknowledge a
   // report.
   std::function<void()> on_reported{};
   std::string release{};
-  // This counter holds the number of SSD folders whose file system is full. The Agent only reads
-  // it, to report it to the masters.
+  // disks_full is the number of SSD folders whose file system is full. The caller keeps it up to
+  // date, and the Agent reports it to the masters.
   std::shared_ptr<std::atomic<uint32_t>> disks_full = std::make_shared<std::atomic<uint32_t>>();
 };
 
@@ -67,8 +68,7 @@ class Agent {
     if (!restoration.is_reported()) return "it does not serve its restored blocks yet";
     return node.replication().draining() ? "draining" : "";
   }
-  // Prepares for shutdown, and returns true if a restart may restore any blocks. Blocks that a
-  // drain has moved to other nodes are deleted first, to avoid duplicates.
+  // Prepares the node for shutdown. Returns true if the node may still have blocks after a restart.
   // REQUIRES: no server uses the node.
   bool prepare_stop(Nanos now);
 

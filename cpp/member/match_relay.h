@@ -1,6 +1,8 @@
-// MatchRelay forwards data between masters, which do not connect to each other. It passes each
-// master's match counts to the others (master/other_masters.h), and the standbys' prompts to the
-// leader (master/eviction_planner.h).
+// Masters do not connect to each other, so a node's MatchRelay carries data between them. Each
+// master's hit statistics go to all the others (master/other_masters.h). Prompts that clients looked
+// up at a standby master go to the leader, which uses them to plan evictions
+// (master/eviction_planner.h).
+//
 // All methods are thread-safe. A master is identified by an index below kMastersMax.
 #pragma once
 
@@ -26,13 +28,14 @@ class MatchRelay {
       if (to != from) waiting_[to][from] = {shared, now};
     }
   }
-  // Returns the other masters' statistics that are queued for master number `to`. Expired entries
-  // are dropped, because their sender may have exited or reconnected under another number.
+  // Returns the statistics that are waiting to be forwarded to master `to`.
   std::vector<wire::MasterMatches> take(size_t to, Nanos now) {
     std::vector<wire::MasterMatches> all;
     const std::lock_guard lock(mutex_);
     for (Waiting& each : waiting_[to]) {
       const auto [matches, since] = std::exchange(each, {});
+      // Drop statistics that have waited too long. The master that sent them may have exited or
+      // reconnected since then.
       if (matches == nullptr || now - since >= timing.member.relay_ttl) continue;
       for (wire::SampledMatch& match : all.emplace_back(*matches).samples.matches)
         match.time = std::max(match.time, -kNever / 2) - (now - since);
@@ -40,8 +43,8 @@ class MatchRelay {
     return all;
   }
 
-  // Queues prompts to be forwarded to the leading master. If the queue overflows, for example while
-  // there is no leader, the oldest prompts are dropped.
+  // Queues the prompts that clients looked up at a standby master. The leader needs them to plan
+  // evictions. If the queue overflows, for example during an election, the oldest are dropped.
   void add_prompts(std::vector<wire::Prompt> prompts) {
     const std::lock_guard lock(mutex_);
     for (wire::Prompt& prompt : prompts)
@@ -68,7 +71,8 @@ class MatchRelay {
   // mutex_ guards the fields below.
   std::array<std::array<Waiting, kMastersMax>, kMastersMax> waiting_;
   std::deque<wire::Prompt> prompts_;
-  size_t num_keys_ = 0;  // The count covers the queued keys, plus one for each prompt.
+  // num_keys_ is the number of block keys in prompts_, plus one for each prompt.
+  size_t num_keys_ = 0;
 };
 
 }  // namespace kvstore

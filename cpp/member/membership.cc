@@ -7,7 +7,7 @@
 
 namespace kvstore {
 
-// A MasterLink owns the connection to one master, and the thread that runs its Reporter.
+// A MasterLink owns the connection to one master, and the thread that sends reports over it.
 class Membership::MasterLink {
  public:
   MasterLink(const Options& options, Agent& agent, size_t index, const Address& master)
@@ -50,8 +50,8 @@ class Membership::MasterLink {
         link->ask(reporter_.last_report(*stays_, monotonic_now()), &reply,
                   {monotonic_now() + timing.member.leave});
       }
-      // If the token has changed, the master probably hung up for that reason, so reconnect at
-      // once.
+      // If the auth token was rotated, that is probably why the master hung up. Reconnect at once
+      // with the new token.
       const bool rotated = link != nullptr && options_.token.changes() != token_changes;
       const Nanos again =
           reporter_.on_lost(rotated || ending_.load() ? "" : error, monotonic_now());
@@ -109,7 +109,9 @@ class Membership::MasterLink {
   const std::string name_;
   Reporter reporter_;
   std::atomic<bool> stopping_{false}, ending_{false};
-  std::optional<bool> stays_;  // stays_ needs no lock, because it is written before ending_ is set.
+  // stays_ needs no lock. end() writes it before setting ending_, and the thread reads it only after
+  // seeing ending_ set.
+  std::optional<bool> stays_;
   std::thread thread_;
 };
 

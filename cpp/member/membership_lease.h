@@ -1,9 +1,11 @@
-// MembershipLease proves that a node still belongs to the cluster. The masters renew it with each
-// reply. While it is valid, the node is notified of every block that a client overwrites
-// (values/upsert_counter.h).
+// MembershipLease tracks how long a node can be sure that it still belongs to the cluster. Replies
+// from the masters renew the lease. Once the lease expires, clients may overwrite blocks without
+// telling this node (values/upsert_counter.h).
 //
-// Normally, one master's reply renews the lease. A master that cannot reach etcd may not know that
-// the node was removed, so its reply counts only if all other masters also reply.
+// Normally, a reply from any one master renews the lease. But a master that is cut off from etcd may
+// not know that the node was removed from the cluster. So when no master can reach etcd, a renewal
+// needs replies from all of them.
+//
 // All methods are thread-safe.
 #pragma once
 
@@ -18,7 +20,8 @@ namespace kvstore {
 
 class MembershipLease {
  public:
-  // Adds a master whose replies the lease depends on. `master` is the index of its Reporter.
+  // Adds a master to those that are expected to renew the lease. `master` is the index of the node's
+  // connection to that master.
   void expect(Node& node, size_t master) {
     const std::lock_guard lock(mutex_);
     by_master_.try_emplace(master, 0);

@@ -78,7 +78,8 @@ bool Orders::on_reply(size_t master, const Address& address, wire::Reported repo
             {"why",
              leads ? "another master leads too; give all of them --etcd" : "its term is over"}});
     }
-    // Copies that a client requested need no leader, so they are accepted from any master.
+    // This master is not the node's leader. Accept only the block copies that a client asked for,
+    // because any master may forward those.
     std::erase_if(orders,
                   [](const auto& order) { return order.reason != wire::CopyReason::kRequest; });
     for (wire::Order& order : orders) order.id = 0;

@@ -1,13 +1,15 @@
-// Orders is the node's counterpart to the master's CopyScheduler. It answers the leader's replica
-// scans, reports block accesses, and queues the leader's copy orders.
+// Orders is the node's side of replication, which the leading master directs. It tells the leader
+// which blocks the node holds and which were accessed. It also queues the leader's requests to copy
+// blocks from other nodes.
 //
-// Terms fence off a deposed leader:
-//   1. The node follows master A, the leader of term 4.
-//   2. Master B replies with term 5, so the node drops A's scan and queued orders.
-//   3. A still claims to be the leader. The node accepts only client-requested copies from A.
+// The node uses election terms to recognize a master that is no longer the leader:
+//   1. The node obeys master A, which was elected in term 4.
+//   2. Master B replies with term 5, so the node cancels all work for A.
+//   3. A still claims to lead. The node ignores A's instructions, except for block copies that a
+//      client asked for.
 //
-// All methods are thread-safe. A master is identified by its Reporter's index, which is below
-// kMastersMax. The class uses no clock or socket: callers pass `now`.
+// All methods are thread-safe. A `master` argument is the index of the node's connection to that
+// master, and is below kMastersMax. The class uses no clock or socket: callers pass `now`.
 #pragma once
 
 #include <array>
@@ -32,23 +34,25 @@ class Orders {
 
   // Returns the replication part of the next report. Standby masters get only some of its fields.
   wire::CopyDelta delta(size_t master, Nanos now);
-  // Applies a master's reply to a report. Returns true if there are new blocks to copy or a replica
-  // scan to prepare. `drain` identifies the drain that was running when the report was sent.
+  // Handles a master's reply to the node's report. Returns true if the node now has blocks to copy
+  // or to list. If the node was draining when it sent the report, `drain` is the id of that drain.
   bool on_reply(size_t master, const Address& address, wire::Reported reported, uint16_t version,
                 uint32_t drain, Nanos now);
   bool follows(size_t master) const;  // Returns true if the node regards `master` as the leader.
   // Returns true if `master` is the leader and has asked for frequent reports.
   bool busy(size_t master) const;
-  // Returns true if `master` is the leader and is waiting for the next batch of a replica scan.
+  // Returns true if `master` is the leader and is waiting for the next batch of this node's block
+  // list. The leader uses the list to count replicas.
   bool has_scan_batch_due(size_t master) const;
-  // Returns how many under-replicated blocks the leader has counted at this node.
+  // Returns how many of this node's blocks have too few replicas, as last counted by the leader.
   uint64_t under_replicated_blocks() const;
 
-  // Lists the node's blocks if a new replica scan needs them. This is slow on a large node.
+  // To count replicas, the leader may ask for a list of this node's blocks. This function builds
+  // that list, which is slow on a large node.
   void list_blocks(Nanos now);
 
-  // Returns the drain's progress, and whether shutdown should keep waiting for it. A drain needs a
-  // leader, so waiting ends if there is none and no election is expected.
+  // Returns the drain's progress, and whether shutdown should keep waiting for the drain. A drain
+  // stalls without a leading master. In that case, shutdown waits only long enough for an election.
   std::pair<wire::DrainProgress, bool> drain_progress(Nanos now) const;
 
  private:
@@ -62,16 +66,18 @@ class Orders {
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::array<uint64_t, kMastersMax> epochs_{};
-  std::array<uint64_t, kMastersMax> terms_{};  // terms_ has the latest term from each master.
+  // terms_ holds the latest election term that each master has sent.
+  std::array<uint64_t, kMastersMax> terms_{};
   std::optional<size_t> leader_;
   uint64_t term_ = 0, refused_term_ = 0;
-  // This counts the changes of leader. It distinguishes copy orders and replica scans that have the
-  // same id but came from different leaders.
+  // num_leaders_ counts the changes of leader. Two leaders may give their requests the same id, so
+  // list_blocks() checks this counter to discard work done for an earlier leader.
   uint64_t num_leaders_ = 0;
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.
   wire::CopyInstructions instructions_;
-  // This is the last count received from the leader. It is kept while there is no leader.
+  // The leader sends this count of under-replicated blocks. While there is no leader, the node keeps
+  // the last value.
   uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;
 };

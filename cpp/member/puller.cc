@@ -16,7 +16,8 @@ constexpr size_t kLinksMax = 32;
 constexpr uint64_t kReceiveBytes = uint64_t{256} << 10;
 constexpr size_t kReceivePieces = 512;
 
-// Scatters a payload into memory, many ranges per system call, and verifies each part's checksum.
+// PayloadReceiver receives blocks into scattered buffers, and verifies their checksums. It fills
+// many buffers per system call.
 class PayloadReceiver {
  public:
   // A Fill reads the payload's next bytes into the given ranges.
@@ -24,8 +25,8 @@ class PayloadReceiver {
   PayloadReceiver(Fill fill, const std::vector<wire::CopiedBlock>& blocks)
       : fill_(std::move(fill)), blocks_(blocks), intact_(blocks.size(), true) {}
 
-  // Queues a memory range to receive into. If the range ends one of the block's checksummed parts,
-  // `part` is the index of that part.
+  // Queues a buffer for the next bytes of a block. A block consists of parts, each with its own
+  // checksum. If this buffer completes a part, pass that part's index as `part`.
   void add(size_t block, std::span<uint8_t> memory, std::optional<uint64_t> part) {
     while (!memory.empty() && ok_) {
       const auto some = memory.first(std::min<uint64_t>(memory.size(), kReceiveBytes - bytes_));
@@ -166,7 +167,8 @@ void Puller::run(Pulls::Pull pull) {
   if (answered && link->version() >= 3) link->ping();
   Pulls::End end = Pulls::End::kWhole;
   if (answered && !pulled.extents.empty()) {
-    // Send errors are ignored here, because the next pull detects a broken connection.
+    // A failure to send can be ignored here. The next request to this node will notice the broken
+    // connection.
     for (const wire::Ping& ping : source->remote_memory->take_updates())
       link->say(ping, {monotonic_now() + timing.copies.pull, &ending_});
     if (!whole) end = Pulls::End::kRdmaFailed;

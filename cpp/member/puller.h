@@ -1,5 +1,5 @@
-// Puller does the I/O for copying blocks from other nodes, as scheduled by the Pulls class. It
-// requests the blocks, and receives them directly into the pool over TCP or RDMA.
+// Puller copies blocks from other nodes directly into this node's pool, over TCP or RDMA. It does
+// only the I/O, and pulls.h decides what to copy next.
 // A Puller owns its connections to the other nodes, and is not thread-safe.
 #pragma once
 
@@ -23,7 +23,8 @@ class Puller {
  private:
   struct Source {
     std::unique_ptr<Link> link;
-    std::shared_ptr<RemoteMemory> remote_memory;  // The pointer is null without RDMA.
+    // remote_memory reads the other node's pool over RDMA. It is null if RDMA is unavailable.
+    std::shared_ptr<RemoteMemory> remote_memory;
   };
   Source* source_of(const Pulls::Pull& pull, std::string* error);
   bool receive(Source& source, std::optional<size_t> path, const wire::Pulled& pulled,
@@ -33,7 +34,8 @@ class Puller {
   const Token token_;
   const Fabrics nics_;
   const std::atomic<bool>& ending_;
-  std::map<uint64_t, Source> sources_;  // The key is the source node's epoch.
+  // sources_ holds the open connections to other nodes, keyed by each node's id (epoch).
+  std::map<uint64_t, Source> sources_;
   Nanos warned_at_ = 0;
 };
 

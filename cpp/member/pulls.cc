@@ -6,8 +6,8 @@
 
 namespace kvstore {
 
-// Copies of hot blocks and copies that a client requested are urgent, so they are queued ahead of
-// the background copies for re-replication and drains.
+// Queues block copies. Urgent copies go first: those of hot blocks, and those that a client asked
+// for. Copies for re-replication and drains can wait.
 void Pulls::add(std::vector<wire::Order> orders) {
   const auto can_wait = [](const Pull& pull) {
     return pull.order.reason <= wire::CopyReason::kDrain;
@@ -41,7 +41,7 @@ uint64_t Pulls::hot_room_bytes() const {
 
 void Pulls::finish(const Pull& pull) {
   node_.report_rounds().wake();
-  // An order with id 0 came from a standby, which expects no result.
+  // Only the leading master expects a result. A copy that another master asked for has id 0.
   if (pull.order.id == 0) return;
   if (!done_.emplace_back(pull.done).failed) done_.back().arrived.clear();
 }
@@ -58,8 +58,9 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     Pull pull = std::move(queue_.front());
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
-    // A recently removed key cannot be stored again until its tombstone expires. Report the copy
-    // order as failed, so that the master retries it later.
+    // After a burst of remove requests, the node cannot remember every removed key. It then refuses
+    // copies for a while, because a copy might bring a removed block back. Report a failure, so that
+    // the master retries later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
@@ -102,15 +103,16 @@ Pulls::Slot Pulls::take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos n
   if (block.length > pull.room_bytes ||
       shape_bytes(shape_of(block.length)) > node_.segment().bytes())
     return {};
-  // Waiting for space helps only while the pool's pages are being faulted in or SSD writes are
-  // backlogged.
+  // A lack of space is temporary in two cases: the pool's pages are still being faulted in, or
+  // writes to the SSD have fallen behind.
   const auto room_comes = [&] { return node_.populating() || node_.blocks().tier_index.behind(); };
   const bool later = room_comes();
   if (auto taken = node_.blocks().replicas.reserve(block, pull.asked_at)) {
     pull.room_bytes -= block.length;
     return {std::move(taken)};
   }
-  // Check again, because the evictions in reserve() may have just caused an SSD backlog.
+  // The block does not fit. Skip it if no space is about to become free. Call room_comes() again,
+  // because reserve() may have just started moving blocks to the SSD.
   if (!later && !room_comes()) return {};
   if (now <= pull.asked_at + timing.copies.pull_room) return {std::nullopt, true};
   pull.lost_blocks = true;
@@ -127,8 +129,9 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that the key has a tombstone, so fail the copy and let the master retry. A drain
-  // cannot wait for the tombstone to expire, so it skips the block.
+  // kMiss means that the node refused the copy, because a client recently removed this block. Report
+  // a failure, so that the master retries later. A drain cannot wait that long, so it skips the
+  // block instead.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
@@ -163,7 +166,8 @@ void Pulls::end(Pull pull, End end, const wire::Pulled& pulled, Nanos now) {
   queue_.push_front(std::move(pull));
   // After a failed RDMA read, the retry uses another NIC or TCP.
   if (end == End::kWhole || end == End::kRdmaFailed || fails_over) return;
-  // Fail all queued orders from this source, since each would otherwise wait for its own timeout.
+  // The source node has failed. Fail all queued copies from that node now, or each one would wait
+  // for its own timeout.
   const auto failed = std::ranges::stable_partition(
       queue_, [&](const Pull& other) { return other.order.epoch != source; });
   for (Pull& other : failed) {

@@ -1,11 +1,11 @@
-// Pulls is the state machine for the blocks that a master has ordered this node to copy from other
-// nodes. Its caller (puller.h) does the I/O:
-//   1. next() returns a pull, and the caller requests its keys from the source.
+// Pulls queues the blocks that a master has told this node to copy from other nodes. The caller
+// (puller.h) does the I/O:
+//   1. next() says which blocks to request, and from which node.
 //   2. For each block, the caller calls take_slot(), receives the bytes, and calls commit().
-//   3. end() finishes the order, or requeues its remaining keys.
+//   3. end() requeues any blocks that remain, or saves the result for the master.
 //
-// Any thread may call the class, but only one pull may run at a time. It uses no clock or socket:
-// callers pass `now`.
+// All methods are thread-safe, but only one request for blocks may be in flight at a time. The
+// class uses no clock or socket: callers pass `now`.
 #pragma once
 
 #include <deque>
@@ -22,29 +22,34 @@ class Pulls {
   Pulls(Node& node, double hot_fraction) : node_(node), hot_fraction_(hot_fraction) {}
 
   void add(std::vector<wire::Order> orders);
-  void forget();  // Drops all orders and results when the leader changes.
-  // Returns the finished copy orders. The copied blocks are already committed, so they will appear
-  // in the node's next report.
+  // Cancels all queued copies and discards the unreported results. Call it when the leading master
+  // changes.
+  void forget();
+  // Returns the results of the finished copies, to be sent to the master. The copied blocks are
+  // already committed, so they will appear in the node's next report.
   std::vector<wire::OrderDone> take_done();
   uint64_t hot_room_bytes() const;
 
-  // A Pull is one request to the source node of a copy order.
+  // A Pull is one request to copy blocks from another node.
   struct Pull {
     wire::Order order;  // order.keys holds only the keys that remain to be copied.
     wire::OrderDone done;
-    size_t failovers = 0;  // The count of failovers is reset by each successful pull.
+    // `failovers` counts the switches to another address of the source node. A successful request
+    // resets it.
+    size_t failovers = 0;
     uint64_t generation = 0;
     std::string address{};  // `address` is the source node's address for this request.
     uint64_t bytes_max = 0, room_bytes = 0;
     Nanos asked_at = 0;
-    bool lost_blocks = false;  // The flag is set if some blocks failed, but a retry may succeed.
+    // lost_blocks is true if some blocks could not be copied, and the master should retry them.
+    bool lost_blocks = false;
     bool has_other_paths() const { return order.paths.size() > 1; }
   };
   Nanos due() const;  // Returns when the next pull may start, or kNever if none is queued.
   std::optional<Pull> next(Nanos now);
   static bool is_sound(const Pull& pull, const wire::Pulled& pulled, uint64_t payload_bytes);
   struct Slot {
-    std::optional<Pool::Taken> taken;  // If no slot was taken, the caller skips the block.
+    std::optional<Pool::Taken> taken;  // `taken` is empty if there is no room for the block.
     bool later = false;  // If set, space will soon be free, and the caller should retry.
   };
   Slot take_slot(Pull& pull, const wire::CopiedBlock& block, Nanos now);
@@ -61,11 +66,13 @@ class Pulls {
   // mutex_ guards the fields below.
   std::deque<Pull> queue_;
   std::vector<wire::OrderDone> done_;
-  // This counter lets end() ignore the result of a copy that forget() has cancelled.
+  // forget() increments generation_ when it cancels all copies. A copy that was already running has
+  // the old value, so end() ignores its result.
   uint64_t generation_ = 0;
-  // This counter selects one of a source's addresses, and advances with each failover.
+  // The node to copy from may have several addresses. path_turn_ selects one of them, and moves on
+  // to the next after a network failure.
   size_t path_turn_ = random_id().low >> 1;
-  Nanos paused_until_ = 0;  // Pulls pause until this time to respect the copy rate limit.
+  Nanos paused_until_ = 0;  // No copy starts before this time, which enforces the rate limit.
 };
 
 }  // namespace kvstore
