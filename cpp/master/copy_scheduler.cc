@@ -13,8 +13,8 @@ using wire::CopyReason;
 
 // These limits cap the keys and bytes that are being copied from one node at a time.
 constexpr uint64_t kWindowKeys = 16384, kWindowBytes = uint64_t{64} << 20;
-// This is the approximate limit on blocks that wait to be copied from one node. Blocks queued by a
-// replica scan may exceed it.
+// kQueuedKeysMax limits the number of blocks that wait to be copied from one node. The limit is
+// soft: a repair or a drain may queue more.
 constexpr uint64_t kQueuedKeysMax = 2 * kBatchBlocksMax;
 // One tick() rechecks at most this many under-replicated blocks.
 constexpr size_t kRecheckKeys = 16384;
@@ -65,16 +65,17 @@ void CopyScheduler::on_event(Member& member, Members::Event event) {
   MemberCopies& copies = member.copies;
   if (event == kSuspect || event == kRejoined || event == kGone) orders_.fail_all_to(member);
   if (event == kRejoined && std::exchange(copies.scan, {}).pass != Pass::kNone)
-    // A node abandons its running replica scan when it reconnects, so schedule a new one.
+    // The node was listing its blocks for the master, but reconnecting cancels that scan. Schedule
+    // a new one.
     scan_soon(member, true);
   if (event == kBack) on_destination(member);
   if (!copies.restarts && (event == kLost || (event == kGone && !member.lost)))
     on_loss(!copies.drain.is_whole || copies.drain.progress.stage != wire::DrainStage::kDone);
 }
 
-// Makes the remaining nodes scan for under-replicated blocks after a node has left or failed. Pass
-// false for `repairs` to only count those blocks. That is enough after a drain, because the drain
-// has already made the copies.
+// A node has left or failed, so this makes the remaining nodes scan for under-replicated blocks.
+// If `repairs` is false, those blocks are counted but not copied. Pass false if the node copied its
+// blocks elsewhere before it left.
 void CopyScheduler::on_loss(bool repairs) {
   for (Away& away : away_) away.needs_repair |= repairs;
   for (const auto& [number, member] : members_.table()) {
@@ -83,8 +84,8 @@ void CopyScheduler::on_loss(bool repairs) {
   }
 }
 
-// Schedules scans for under-replicated blocks, because `member` has just become available as a copy
-// destination.
+// Called when `member` becomes able to receive copies, for example after it joins. Blocks that lack
+// a replica may now fit there, so this schedules scans to find them.
 void CopyScheduler::on_destination(Member& member) {
   for (Away& away : away_) away.needs_repair = true;
   for (const auto& [number, other] : members_.table()) {
@@ -99,15 +100,15 @@ void CopyScheduler::on_destination(Member& member) {
   }
 }
 
-// A node keeps its blocks across a warm restart, so the restart does not trigger re-replication.
-// That also avoids recreating replicas that a full cluster has evicted on purpose.
+// A node keeps its blocks across a warm restart, so the cluster usually needs no repair afterwards.
+// A needless repair would bring back replicas that full nodes have evicted on purpose.
 void CopyScheduler::note_restart(Member& member, const wire::Restart& restart, uint64_t id,
                                  Nanos now) {
   MemberCopies& copies = member.copies;
   if (restart.away_for > 0) {
     if (std::exchange(copies.restarts, true)) return;
-    // With few nodes left, new blocks may get too few replicas during the restart, so a repair is
-    // needed afterwards.
+    // While this node is down, too few nodes may remain to hold all replicas of a new block. In
+    // that case, plan a repair for when the node returns.
     const auto takes = [](const auto& row) { return row.second->is_destination(); };
     const bool few = std::ranges::count_if(members_.table(), takes) < kUsualReplicasMax;
     const bool repairs =
@@ -207,7 +208,8 @@ void CopyScheduler::note_progress(Member& member, const wire::CopyDelta& delta, 
   }
 }
 
-// Adds the node's next tasks to `instructions`: its replica scan and its new copy orders.
+// Tells the node what to do next: whether to list its blocks for the master, and which blocks to
+// fetch from other nodes.
 void CopyScheduler::add_next_work(Member& member, bool may_order,
                                   wire::CopyInstructions* instructions) {
   const MemberCopies& copies = member.copies;
@@ -233,8 +235,8 @@ wire::CopyInstructions CopyScheduler::observe(Member& member, const wire::CopyDe
   instructions.orders = member.orders.unsent;
   std::erase_if(instructions.orders,
                 [](const auto& order) { return order.reason != CopyReason::kRequest; });
-  // A standby master never learns how its copy orders ended, because nodes report results only to
-  // the leader. It therefore stops tracking the orders as soon as it sends them.
+  // This master is a standby, and nodes report finished copies only to the leader. No result will
+  // ever arrive here, so stop tracking these copies now.
   if (member.orders.keys_in > 0) orders_.fail_all_to(member);
   member.copies.queue = {};
   return instructions;
@@ -267,8 +269,9 @@ void CopyScheduler::note_drain(Member& member, const wire::CopyDelta& delta) {
   orders_.fail_all_to(member);
 }
 
-// Forwards a node's block accesses to the other nodes that hold those blocks. Also queues a copy of
-// each accessed block that has too few replicas.
+// Handles the block accesses that a node has reported. The other nodes that hold those blocks are
+// told, so that their replicas also count as recently used. The leader also queues a copy of each
+// block that has too few replicas.
 void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                                   std::optional<Nanos> repairs_at) {
   if (delta.used.empty()) return;
@@ -279,8 +282,8 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
     const wire::ReplicaCandidate& block = delta.used[i].block;
     for (Member* const other : all[i].holders) {
       std::vector<wire::UsedBlock>& unsent = other->copies.used_elsewhere;
-      // Do not tell the other replica's node about a put. That node received the put itself, so it
-      // would count two accesses and conclude that the block was reused.
+      // Do not forward puts, because the client has already sent the put to every replica. A node
+      // that saw the same put twice would wrongly treat the block as reused.
       if (other != &member && !delta.used[i].was_put && unsent.size() < wire::kUsesMax)
         unsent.push_back(delta.used[i]);
     }
@@ -291,8 +294,8 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
                       was_lost ? CopyReason::kRepair : CopyReason::kRequest});
   }
   std::deque<UnderReplicatedBlock>& queue = copies.queue.blocks;
-  // Raise the queue limit by the number of blocks that await repair, so that a large repair does
-  // not crowd out new copies.
+  // A large repair could fill the copy queue and leave no room for these recently used blocks. So
+  // the blocks that await repair do not count towards the queue's limit.
   if (queue.size() < kQueuedKeysMax + copies.num_under_replicated) {
     queue.insert(queue.begin(), wanted.begin(), wanted.end());
   } else if (!member.drains()) {
@@ -302,12 +305,13 @@ void CopyScheduler::take_accesses(Member& member, const wire::CopyDelta& delta,
 
 // ---- under-replicated blocks --------------------------------------------------------------------
 
-// Records the block if it has too few replicas. Returns true if this node (`member`) should copy it
-// to another node. If a draining node holds the block, only that node copies it.
+// Returns true if `member` should send this block to another node, because the block has too few
+// replicas. Also updates the count of under-replicated blocks.
 bool CopyScheduler::count_under_replicated(Member& member, const UnderReplicatedBlock& block,
                                            const Replicas& replicas) {
   if (replicas.count >= block.replicas || !replicas.has(member)) return false;
   if (block.reason == CopyReason::kDrain) return true;
+  // A draining node copies its blocks elsewhere anyway, so leave this block to that node.
   if (std::ranges::any_of(replicas.holders, is_drain_running)) return false;
   if (under_replicated_.try_emplace(block.key.bytes, member.node.number, block.replicas).second)
     ++member.copies.num_under_replicated;
@@ -332,8 +336,8 @@ void CopyScheduler::recheck(std::span<const BlockKey> keys) {
     counted.owner = (*next)->node.number;
     ++(*next)->copies.num_under_replicated;
     if (*next != owner && !(*next)->drains())
-      // Another node must now copy this block, but the block is not queued there. Schedule a scan
-      // of that node, which will queue it.
+      // A different node is now responsible for re-replicating this block, but does not have it in
+      // its copy queue. Schedule a scan of that node's blocks, which will queue the block.
       scan_soon(**next, true);
   }
 }
@@ -369,8 +373,8 @@ void CopyScheduler::order_queued(Member& source, Nanos now) {
     Replicas& replicas = all[i];
     if (!count_under_replicated(source, block, replicas)) continue;
     for (Member* const coming : orders_.destinations_of(block.key)) {
-      // The block is already being copied. That copy may fail, so a drain waits for the result
-      // instead of counting it as a replica.
+      // This block is already on its way to another node, but that copy may fail. A draining node
+      // cannot rely on the copy yet, so wait for the result.
       if (block.reason == CopyReason::kDrain) return;
       replicas.count += replicas.has(*coming) ? 0 : 1;
       replicas.holders.push_back(coming);

@@ -1,19 +1,24 @@
 // CopyScheduler decides which blocks to copy between nodes: for repair, for drains, for hot blocks,
 // and at a client's request.
 //
-// The index knows which nodes hold a key, but only the nodes know a block's age and replication
-// factor. They report both when a block is put or used (node/use_log.h), and in a *replica scan*
-// after a membership change. For example, block K is on nodes A and B, and B is lost:
-//   1. The leader asks A for a scan, and A *offers* its blocks, most recently used first.
-//   2. The index shows that K is under-replicated, so K is queued with A as its source.
-//   3. The scheduler picks node C, and sends the *order* in the reply to C's next report. If K is
-//      too old for any node to retain, no copy is ordered.
-//   4. C pulls K from A, and reports first the block and then the finished order.
+// The master knows where each block is, but not how old it is or how many replicas it should have.
+// Nodes report these facts whenever a block is put or used (node/use_log.h). After a node joins or
+// leaves, the master also asks nodes to list their blocks, which is called a *replica scan*.
 //
-// A block stays listed as under-replicated until it has all its replicas or is gone. Evicting a
-// replica does not trigger a copy. A drain alternates between counting the node's remaining blocks
-// and copying those that it has not handled yet. Nothing is persisted: a new leader scans every
-// node.
+// For example, block K is on nodes A and B, and B fails:
+//   1. The leader asks A to list its blocks, most recently used first.
+//   2. The index shows that K has too few replicas, so K is queued for copying.
+//   3. When node C next reports, the reply tells C to fetch K from A.
+//   4. C fetches K. It reports the new block first, and then that the copy is done.
+//
+// A block is not copied if it is so old that every node would evict it at once. It still counts as
+// under-replicated until it has all its replicas or is gone. Evicting a replica does not trigger a
+// copy.
+//
+// Draining a node takes one or more rounds. Each round counts the blocks that still need a replica
+// elsewhere, and then copies those that earlier rounds did not cover.
+//
+// The scheduler persists nothing. A new leader rebuilds the state by scanning every node's blocks.
 //
 // Callers must hold Members::lock(), and each call examines a bounded number of blocks. The class
 // has no clock, socket or thread: callers pass `now`.
@@ -35,9 +40,9 @@ class CopyScheduler {
   // ---- membership
   void on_event(Member& member, Members::Event event);
   void tick(Nanos now);
-  // Tracks a node's warm restart. Until the node returns or times out, its blocks are hidden from
-  // lookups but are not re-replicated. `id` is the node's disk_id. Call this before exchange() or
-  // observe().
+  // Tracks a node that is restarting and expects to keep its blocks. Those blocks still count as
+  // replicas until the node returns or times out. `id` is the node's disk_id.
+  // Call this for each report, before exchange() or observe().
   void note_restart(Member& member, const wire::Restart& restart, uint64_t id, Nanos now);
   void give_up_restart(const Member& member);
   bool any_restarts() const { return !away_.empty(); }
@@ -47,8 +52,9 @@ class CopyScheduler {
   // means that the index has the blocks of every node.
   wire::CopyInstructions exchange(Member& member, const wire::CopyDelta& delta, bool settled,
                                   Nanos now);
-  // Handles a node's report at a standby master. Only the leader repairs and drains, so the reply
-  // just passes on clients' copy requests and other nodes' block accesses.
+  // Handles a node's report at a standby master, which neither repairs blocks nor drains nodes. The
+  // reply tells the node to make the copies that clients have requested. It also says which of the
+  // node's blocks were used on other nodes.
   wire::CopyInstructions observe(Member& member, const wire::CopyDelta& delta);
   // Starts a term as leader: drops all work in progress, and schedules a scan of every node.
   void begin_term();
@@ -64,8 +70,8 @@ class CopyScheduler {
     std::string address;
     uint64_t id = 0;
     Nanos until = 0;
-    // If set, the cluster is scanned for under-replicated blocks when this node returns from its
-    // restart.
+    // If set, some blocks may still lack replicas after this node has restarted. The master then
+    // scans the cluster for such blocks.
     bool needs_repair = false;
   };
   struct Replicas {

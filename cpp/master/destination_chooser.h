@@ -45,7 +45,8 @@ class DestinationChooser {
         best = peer;
         best_rank = {beside, evicts};
       }
-      // Nodes with free space are ranked first, so no later node can be better.
+      // Stop once no remaining candidate can beat this one. The list puts full nodes last, so after
+      // the first full node, all others are full too.
       if (!beside && (!evicts || load.free_bytes == 0)) break;
     }
     return best;

@@ -5,8 +5,9 @@
 namespace kvstore {
 namespace {
 
-// To keep exchange() short, each call does at most this much work on queued prompts, and at most
-// this much on choosing blocks to evict.
+// To stay short, one exchange() call processes about this many blocks of queued prompts at most.
+// The same limit applies to the blocks that it picks for eviction. A block with more than 8 TP
+// shards counts as several (see work_for()).
 constexpr size_t kWorkPerExchange = 16384;
 constexpr Nanos kUpkeepPause = 100 * kMillisecond;
 // A tenant counts as full once it uses the fraction kAtQuota of its quota. It stays full until its
@@ -35,7 +36,8 @@ void send(MemberHints& node, const BlockKey& key, bool retain) {
 
 }  // namespace
 
-// The field Prompt::whole is set only for compatibility with leaders older than wire version 4.
+// Sets `whole` on each prompt whose last block is cached. Only leaders older than wire version 4
+// read that flag.
 std::vector<wire::Prompt> EvictionPlanner::take_prompts() {
   std::vector<wire::Prompt> prompts = prompts_.take_all();
   for (wire::Prompt& prompt : prompts)

@@ -1,13 +1,13 @@
-// EvictionPlanner runs the adaptive eviction policy for a cluster. A node sees only parts of a
-// prompt, so the leading master computes the eviction plan (policy/plan.h) from the prefix matches,
-// and sends eviction hints in its replies to the nodes' reports.
+// EvictionPlanner runs the adaptive eviction policy (policy/plan.h) for a cluster. The policy needs
+// whole prompts, but each node sees only some of a prompt's blocks. So the leading master watches
+// the clients' prefix lookups, and tells each node which blocks to keep and which to evict first.
 //
-// A node keeps a block marked "evict first" until it needs the space. Puts are therefore directed
-// to nodes with such blocks, so that the least useful blocks are the ones replaced
-// (eviction/planned_order.h).
+// The master marks the least useful blocks as "evict first", but a node drops them only when it
+// needs space. Clients send their puts to the nodes that hold marked blocks, so that new blocks
+// replace the marked ones (eviction/planned_order.h).
 //
-// All methods are thread-safe. A prefix match only queues its keys, and each exchange() call
-// processes a bounded part of that queue. The class reads no clock: callers pass `now`.
+// All methods are thread-safe. A client's prefix lookup only adds its keys to a queue, and each
+// exchange() call processes a limited number of them. The class reads no clock: callers pass `now`.
 #pragma once
 
 #include "eviction/prompts.h"

@@ -12,8 +12,8 @@ namespace {
 constexpr uint32_t kAbsent = UINT32_MAX;
 // Hash tables have at least this capacity, to avoid frequent resizes while the index is small.
 constexpr uint32_t kCapacityMin = 128;
-// Lookups prefetch memory for upcoming keys: the hash table 2 * kAhead keys in advance, and the
-// entry kAhead keys in advance.
+// kAhead is the prefetch distance, in keys. While a lookup handles key i, it prefetches the entry
+// of key i + kAhead, and the hash table's header for key i + 2 * kAhead.
 constexpr size_t kAhead = 12;
 
 // sweep() releases the table's mutex after this many entries.
@@ -268,8 +268,8 @@ void Index::for_each(size_t count, KeyOf&& key_of, Use&& use) const {
   }
 }
 
-// Returns the state of the node that holds this replica, or null if the replica is stale. A
-// restarting node also yields null, unless `hidden_too` is true.
+// Checks whether lookups may use this replica. If so, the result identifies its node; otherwise it
+// is null. Stale replicas are never usable. Set `hidden_too` to allow those on restarting nodes.
 const Index::IncarnationState* Index::visible(const ShardReplica& replica, bool hidden_too) const {
   const IncarnationState& of = state_of(replica.incarnation);
   const bool shown = of.live.load(std::memory_order_acquire) &&
@@ -363,7 +363,7 @@ uint16_t Index::writer_of(const Entry& entry, const WritersWanted& wanted,
   const size_t known = holders->size();
   for (const uint16_t size : wanted.sizes) {
     uint64_t ranks = 0;
-    // Remember the previous replica's node, to avoid repeating the list searches for the same node.
+    // If consecutive shards are on the same node, `last` lets the loop check that node only once.
     std::optional<NodeNumber> last;
     for (const ShardReplica& replica : entry.replicas.all()) {
       const IncarnationState* const of = replica.world_size == size ? visible(replica) : nullptr;

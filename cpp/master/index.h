@@ -2,14 +2,18 @@
 // rebuilds from the nodes' reports. All shards of a block share one entry, whatever their rank and
 // tensor-parallel size.
 //
-// A node reports each stripe (partition) of its table separately. Every replica is tagged with an
-// *incarnation*, which identifies one sync of one stripe:
-//   1. begin() starts an incarnation.
-//   2. apply() adds a snapshot of the stripe, and later its changes.
-//   3. end() ends the incarnation once a newer one is complete. expire_node() ends all incarnations
-//      of a node.
-// The replicas of an ended incarnation are *dead*. Lookups ignore them until an insertion
-// overwrites them or sweep() removes them.
+// When a node leaves or resends its block list, many replicas in the index become stale at once. To
+// invalidate them cheaply, the index tags each replica with a group id, called an *incarnation*.
+// Each group covers one partition (stripe) of one node's block table.
+//
+// The index adds and invalidates a node's replicas in groups:
+//   1. begin() creates a group.
+//   2. apply() adds the node's current blocks to it, and later the node's changes.
+//   3. end() invalidates the group once a newer one is complete. expire_node() invalidates all of a
+//      node's groups.
+//
+// A stale (*dead*) replica stays in the index, but lookups ignore it. Eventually an insertion
+// overwrites it, or sweep() removes it.
 //
 // Methods are thread-safe unless noted. The index is split into many small hash tables with one
 // mutex each, so that a resize needs little memory and blocks nobody for long. It holds no KV data.
@@ -66,8 +70,8 @@ class Index {
   Index& operator=(const Index&) = delete;
 
   static constexpr Incarnation kNone = ShardReplica::kNoIncarnation;
-  // Starts a new set of index entries for a node, and returns the set's id. Passing the id to end()
-  // later invalidates the whole set at once. Returns kNone if no ids are left.
+  // Returns a new id with which to tag the blocks that `node` reports, or kNone if no ids are left.
+  // Calling end(id) later invalidates all those index entries at once.
   Incarnation begin(NodeNumber node);
   void end(Incarnation incarnation);
   void expire_node(NodeNumber node);
@@ -94,9 +98,9 @@ class Index {
     std::span<const NodeNumber> without;  // The search ignores these nodes.
     bool run = false;                     // If set, the search stops at the first missing block.
   };
-  // Finds the tensor-parallel (TP) size at which each block is cached, trying `wanted.sizes` in
-  // order. writers[i] is the first size with all shards of keys[i] present, or 0 on a miss. The
-  // nodes that hold those shards are added to `holders`.
+  // A block may have been stored by engines of different tensor-parallel (TP) sizes. For each
+  // keys[i], this finds the first size in `wanted.sizes` whose shards are all cached. It stores the
+  // size in writers[i], or 0 on a miss. It adds the nodes that hold those shards to `holders`.
   void find_writers(std::span<const BlockKey> keys, const WritersWanted& wanted,
                     std::span<uint16_t> writers, std::vector<NodeNumber>* holders) const;
   // Returns true if the key is in the index but cannot be read, because its replicas are all stale

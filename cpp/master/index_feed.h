@@ -1,11 +1,11 @@
 // IndexFeed applies the nodes' reports to the index, and forwards the changes to subscribers
 // (follower.h). All methods are thread-safe.
 //
-// A node can resend a stripe (partition) of its block table without causing misses:
-//   1. A delta with the `begins` flag starts a new set of index entries beside the old set.
-//   2. Further deltas fill the new set, while lookups see both.
-//   3. A delta with the `ends` flag discards the old set.
-// index.h calls each set an incarnation.
+// A node sometimes resends part of its block list. To avoid misses meanwhile, the old index entries
+// stay visible until the new ones are complete:
+//   1. The first message has the flag `begins`.
+//   2. While more messages arrive, lookups see both the old and the new entries.
+//   3. The last message has the flag `ends`, which discards the old entries.
 #pragma once
 
 #include "master/follower.h"
@@ -13,8 +13,8 @@
 
 namespace kvstore {
 
-// A StripeDelta updates the index for one partition (stripe) of a node's block table. It holds
-// either incremental changes or part of a full snapshot.
+// A node reports its blocks in 64 partitions, called stripes. A StripeDelta is the update for one
+// stripe. It holds either the latest changes or part of a full snapshot.
 struct StripeDelta {
   uint32_t stripe = 0;
   bool begins = false;
@@ -27,10 +27,9 @@ class IndexFeed {
   explicit IndexFeed(Index& index) : index_(index) {}
 
   enum class Applied : uint8_t { kYes, kUnknownNode, kNeedsResync };
-  // Applies all changes in a node's report to the index, in one batch to allow prefetching. Refuses
-  // the report if it came over an old connection, as identified by `join`.
-  // REQUIRES: each delta's `stripe` is below kStripes, and at most one delta per stripe sets
-  // `begins`.
+  // Applies a node's report to the index, in one batch to allow prefetching. `join` identifies the
+  // connection that carried the report. A report from an old connection is refused.
+  // REQUIRES: every delta.stripe < kStripes, and `begins` is set at most once per stripe.
   Applied apply(Member& member, std::span<const StripeDelta> deltas, uint64_t join);
   // Hides a restarting node's blocks from lookups. CopyScheduler removes them from the index later.
   void hide(Member& member);

@@ -17,16 +17,16 @@ class Leadership {
   struct State {
     uint64_t term = 0;
     bool leads = true;
-    // If false, a namespace may have been cleared without this master's knowledge.
+    // `knows_versions` is true while this master's namespace versions are up to date. Otherwise the
+    // master may have missed a client's `clear`.
     bool knows_versions = true;
   };
   State state(Nanos now) const {
     const std::lock_guard lock(mutex_);
     return {term_, now < leads_until_, now < knows_versions_until_};
   }
-  // Updates the leadership state, and returns true if this master has just become the leader. The
-  // state expires at the given deadlines, so that a master that was frozen does not wake up
-  // believing that it is still the leader.
+  // Records the election's result, and returns true if this master has just become the leader.
+  // Leadership expires at `leads_until`, so a master that wakes from a long pause stops leading.
   bool set(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now) {
     const std::lock_guard lock(mutex_);
     const bool begins = now < leads_until && (now >= leads_until_ || term_ != term);
@@ -39,9 +39,9 @@ class Leadership {
   // Returns true if the master stores its state in a file or in etcd.
   bool has_state() const { return has_state_.load(); }
 
-  // Call this periodically, so that a frozen process is detected. A long gap between two calls
-  // means that the master has missed node reports. settled() then returns false until the nodes
-  // have had time to rejoin.
+  // Call this periodically. A long gap between calls means that this process was paused and has
+  // missed the nodes' reports. settled() then returns false until the nodes have had time to
+  // rejoin.
   void note_awake(Nanos now) {
     if (now >= awake_until_.load()) settles_at_.store(later(now, timing.master.settling));
     awake_until_.store(later(now, timing.master.master_asleep));

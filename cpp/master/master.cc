@@ -37,7 +37,8 @@ std::optional<Master::Joined> Master::join(const wire::Join& join, Nanos now,
   const auto lock = members_.lock();
   Joined joined;
   Member* const member = registry.join(join, now, &joined.reply);
-  // Nodes older than wire version 5 cannot decode a refusal to join, so they get no reply at all.
+  // The node was not admitted. If its disks are outdated or cloned, reply with that reason. Nodes
+  // older than wire version 5 cannot decode such a reply, so they get none.
   if (member == nullptr) {
     const bool is_refused = !joined.reply.outdated.empty() || !joined.reply.twin.empty();
     return is_refused && join.self.version >= 5 ? std::optional(joined) : std::nullopt;
@@ -65,13 +66,13 @@ void Master::forget(NodeNumber number) {
   registry.forget(*member);
 }
 
-// Only the leader may remove an unresponsive node from the persisted node list. A standby master
-// cannot tell whether the node has failed or its own network has.
 std::vector<wire::ClusterNode> Master::tick(Nanos now) {
   std::vector<wire::ClusterNode> expired;
   auto lock = members_.lock();
   for (const NodeNumber number : members_.tick(now)) {
     const Member& member = *members_.find(number);
+    // This node has timed out, but a standby master cannot tell whether its own network is at
+    // fault. So only the leader may remove the node from the persisted node list.
     if (!leadership.state(now).leads &&
         registry.member_records().find(member.node.epoch) != nullptr)
       continue;
@@ -138,8 +139,8 @@ void Master::note_complaints(wire::Complaints said, Nanos now) {
   complaints.add(said, now);
 }
 
-// Without a persisted node list, the master cannot know which nodes exist. It therefore tells
-// clients that its list is incomplete until all running nodes have had time to join.
+// A master that starts without a saved node list learns of the nodes only as they join. Until all
+// have had time to join, it tells clients that its list is incomplete.
 void Master::describe_membership(const std::string& digest, wire::Located* located,
                                  Nanos now) const {
   const auto lock = members_.lock();
@@ -198,8 +199,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   } else if (feed_.apply(*member, deltas, join) != IndexFeed::Applied::kYes) {
     return reply;
   }
-  // Read the leadership state before the namespace versions. In the opposite order, the reply could
-  // carry stale versions and yet claim that they are up to date.
+  // The reply tells the node whether this master's namespace versions are up to date. Read that
+  // flag before the versions themselves, or stale versions could be sent as up to date.
   const Leadership::State state = leadership.state(now);
   reply.term = state.term;
   reply.leads = state.leads;
@@ -217,8 +218,8 @@ wire::Reported Master::on_report(const wire::Report& report, std::span<const Str
   reply.namespaces = namespaces.changed_since(&reply.updates_seen);
   reply.copies = state.leads ? copies_.exchange(*member, report.copies, settled(now), now)
                              : copies_.observe(*member, report.copies);
-  // Only the leader counts under-replicated blocks. Standby masters learn the count from the node's
-  // reports.
+  // Only the leader counts a node's under-replicated blocks. It sends the count to the node, which
+  // passes it on to the standby masters.
   if (state.leads) member->state.under_replicated_blocks = reply.copies.drain.left;
   if (report.leaves) {
     registry.leave(*member);
@@ -272,7 +273,8 @@ void Master::note_eviction_records(const wire::Report& report, std::span<const S
 // Exchanges token revocations, hit statistics and prompts with the other masters. Masters do not
 // connect to each other, so the reporting node relays the data.
 void Master::relay(const wire::Report& report, uint16_t version, wire::Reported* reply, Nanos now) {
-  // Accept revocations from the node, so that a master that has lost its state recovers them.
+  // Nodes also keep the list of revoked access tokens. Merge the node's list, in case this master
+  // has lost its own.
   revocations->merge(report.revocations);
   if (revocations->known()) {
     reply->revocations_seen = report.revocations_seen;
@@ -284,8 +286,9 @@ void Master::relay(const wire::Report& report, uint16_t version, wire::Reported*
     other_masters.add(matches, version, now);
     hit_stats.curve.hear(matches.samples, now);
   }
-  // The leader plans evictions, so it must learn of each prompt quickly, before the prompt is fully
-  // stored. A standby master therefore forwards its prompts through the node in every reply.
+  // The leader plans evictions, so it must hear of each prompt before the prompt is fully stored. A
+  // standby master therefore adds its new prompts to every reply, and the node passes them to the
+  // leader.
   if (reply->leads) {
     for (const wire::Prompt& prompt : report.prompts) evictions.add(prompt, now);
   } else if (report.planned_bytes > 0) {

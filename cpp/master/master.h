@@ -40,8 +40,8 @@ struct MemberStatus {
   bool slow = false;  // A node is slow if a client of any master has recently reported it as slow.
   bool restarting = false;
   std::optional<uint64_t> revocations_seen;
-  // `absent` is true if the node is marked as offline. `can_be_owed` is true if the master can save
-  // block removals for the node until it is back online.
+  // `absent` is true if the node is marked as offline. `can_be_owed` is true if clients' remove
+  // requests can be queued for this node while it is offline.
   bool absent = false, can_be_owed = false;
   std::string release{};
   uint32_t disks_full = 0;
@@ -64,7 +64,8 @@ class Master {
   // Sets this master's addresses, which joining nodes receive for failover.
   void set_paths(std::vector<std::string> paths);
   void forget(NodeNumber number);  // Removes a member and all blocks that it has reported.
-  // Detects silent members and sweeps the index. Returns the members that have expired.
+  // Detects nodes that have stopped reporting, and removes stale index entries. Returns the nodes
+  // that have timed out and been removed from the cluster.
   std::vector<wire::ClusterNode> tick(Nanos now);
   std::vector<MemberStatus> members(Nanos now) const;
   uint64_t member_changes() const { return members_.changes(); }
@@ -77,8 +78,8 @@ class Master {
   bool has_all_reports() const { return members_.all_reported(); }
   void note_slow(std::span<const NodeNumber> nodes, Nanos now);
   void note_complaints(wire::Complaints said, Nanos now);
-  // Adds to the reply what a client must know about the cluster's nodes before it removes or
-  // overwrites blocks.
+  // A client that removes or overwrites a block must reach every node. This tells the client, in
+  // `located`, whether the master's node list is complete and which nodes are offline.
   void describe_membership(const std::string& digest, wire::Located* located, Nanos now) const;
   // Returns the nodes on which a client on `host` would store a prompt's blocks. `key` is the
   // prompt's first uncached block.
@@ -88,7 +89,8 @@ class Master {
   // ---- reports
   wire::Reported on_report(const wire::Report& report, std::span<const StripeDelta> deltas,
                            uint16_t version, uint64_t join, Nanos now);
-  // A node that uses gRPC reports through on_counts() and on_stripes() instead of on_report().
+  // Nodes that connect over gRPC do not use on_report(). Their reports arrive through on_counts()
+  // and on_stripes().
   bool on_counts(NodeNumber number, const wire::NodeCounts& counts, Nanos now);
   IndexFeed::Applied on_stripes(NodeNumber number, std::span<const StripeDelta> deltas);
 
@@ -98,8 +100,9 @@ class Master {
   wire::Replicating replicate(const wire::Replicate& request, Nanos now);
   void set_leadership(uint64_t term, Nanos leads_until, Nanos knows_versions_until, Nanos now);
   std::shared_ptr<Follower> follow() { return feed_.follow(); }
-  // Returns the hit statistics of all masters, or of this master alone if `own` is true. Other
-  // masters' statistics are not filtered by `tenant`, so the caller must filter the result.
+  // Returns the hit statistics of all masters, or only of this master if `own` is true. The result
+  // may include tenants other than `tenant`, because the other masters' data is unfiltered. The
+  // caller must remove those tenants.
   wire::HitStatsReply read_hit_stats(bool own, Nanos now, const std::string& tenant = {}) const;
   OtherMasters::Counts matched_in_cluster(Nanos now) const;
   OtherMasters::Counts matched_here() const;

@@ -30,7 +30,8 @@ struct MemberStripes {
   size_t num_complete = 0;
   bool ended = false;
   std::atomic<bool> all_complete{false};
-  // This counts how often the node has joined, so that reports on an older connection are refused.
+  // `joins` increases each time the node joins or is marked as offline. The master uses it to
+  // refuse reports from an older connection.
   std::atomic<uint64_t> joins{0};
 };
 
@@ -47,20 +48,22 @@ struct UnderReplicatedBlock {
 // MemberOrders is the state that CopyOrders keeps for one member.
 struct MemberOrders {
   std::vector<wire::Order> unsent;
-  // These totals cover the unfinished copy orders to (in) and from (out) this member.
+  // These fields count the keys and bytes of unfinished copies. `_in` means copies to this node,
+  // and `_out` means copies from it.
   uint64_t keys_in = 0, bytes_in = 0, keys_out = 0, bytes_out = 0;
 };
 
 // MemberCopies is CopyScheduler's state for one member.
 struct MemberCopies {
-  // This flag is set at the node's first report, if the node speaks wire version 2 or later.
+  // `known` becomes true at the node's first report. It stays false for a node of wire version 1,
+  // which cannot take part in copies.
   bool known = false;
   bool restarts = false, restoring = false;
-  // This flag is set if the node's previous process announced a warm restart.
+  // `resumes` is true while this process takes over from its predecessor in a warm restart.
   bool resumes = false;
   uint64_t hot_room_bytes = 0;
-  // This queue holds other nodes' accesses to blocks that this node also stores. The master's next
-  // reply delivers them to this node.
+  // `used_elsewhere` lists this node's blocks whose replicas were just used on other nodes. The
+  // master sends the list in its next reply.
   std::vector<wire::UsedBlock> used_elsewhere;
 
   enum class Pass : uint8_t { kNone, kRecount, kRepair, kDrainCount, kDrainCopy, kDryRun };
@@ -68,11 +71,13 @@ struct MemberCopies {
     Pass pass = Pass::kNone;
     uint64_t number = 0;
     Nanos began = 0;
-    // While the node is draining, count.young is the number of blocks that still need copying.
+    // `count` holds the scan's running totals, such as how many blocks a draining node must still
+    // copy elsewhere (count.young).
     wire::DryRun count{};
   } scan;
   Nanos scan_due = kNever;
-  // If set, the next replica scan copies the under-replicated blocks instead of just counting them.
+  // If set, the next scan of this node's blocks repairs those with too few replicas. Otherwise the
+  // scan only counts them.
   bool repair_due = false;
   wire::DryRun dry_run;  // dry_run holds the result of the drain's latest dry run.
 
@@ -82,8 +87,8 @@ struct MemberCopies {
     Nanos retry_at = kNever, backoff = 0;
     uint64_t num_failures = 0;
   } queue;
-  // This is the number of under-replicated blocks attributed to this node. Each block is attributed
-  // to only one node, so the counts add up to the cluster's total.
+  // `num_under_replicated` counts this node's blocks that have too few replicas. A block on several
+  // nodes is counted at only one of them, so the counts add up to the cluster's total.
   uint64_t num_under_replicated = 0;
 
   struct Drain {
@@ -92,7 +97,9 @@ struct MemberCopies {
     // The drain has already copied or skipped every block that was last used before this time.
     Nanos covered_until = std::numeric_limits<Nanos>::min();
     unsigned rounds = 0;
-    bool copied = false, failed = false;  // These flags describe the drain's current round.
+    // `copied` is true if the drain's latest round copied at least one block. `failed` is true if
+    // the drain gave up on a block after repeated failures.
+    bool copied = false, failed = false;
     wire::DrainProgress progress{};
   } drain;
 };
@@ -101,7 +108,7 @@ struct MemberCopies {
 struct MemberRecord {
   // These ids identify the node's disks, and its DRAM pool if that survives restarts.
   std::vector<uint64_t> storage;
-  // The map gives the last reported journal position of each disk, by disk id.
+  // `positions` maps each disk's id to the last journal transaction that the node reported for it.
   std::map<uint64_t, DiskPosition> positions;
   // `unchecked` is a Join request that still needs validation, because the master could not read
   // its state store when the node joined.
@@ -112,8 +119,8 @@ struct MemberRecord {
   bool has_changed = false, is_stored = false;
   // An absent node is offline and hidden from clients. If it rejoins, it gets a new Member object.
   bool is_absent = false;
-  // The node has been sent these missed block removals on its current connection, but has not
-  // acknowledged them yet.
+  // When a node returns, the master sends it the remove requests that it missed. `missed_sent`
+  // holds the ids of those that were sent on this connection and still await an acknowledgement.
   std::set<uint64_t> missed_sent;
 };
 
@@ -126,17 +133,18 @@ struct MemberUsage {
 
 // MemberHints is EvictionPlanner's state for one member. The planner's mutex guards it.
 struct MemberHints {
-  // The capacity is zero unless the node accepts eviction hints and has reported recently.
+  // `capacity_bytes` is the node's DRAM capacity. It is zero if the node is draining, has stopped
+  // reporting, or does not use the adaptive eviction policy.
   uint64_t capacity_bytes = 0;
   uint64_t block_bytes = 0;  // block_bytes is the mean size of the node's blocks.
   uint64_t ssd_bytes = 0, free_bytes = 0;
   Nanos reported_at = 0;
   std::vector<wire::EvictionHint> unsent;
-  // These count the blocks that the node should evict first: those that it has not been told about
-  // yet, and those named in the latest reply.
+  // The master tells the node which blocks to evict first. `num_unsent` counts the blocks queued
+  // for the next reply, and `num_sent` counts those in the previous reply.
   uint64_t num_unsent = 0, num_sent = 0;
-  // coming_bytes estimates the size of the blocks that this node is about to be told to evict
-  // first. It may be read without the mutex.
+  // `coming_bytes` estimates how many bytes the master has just marked for eviction on this node.
+  // The node's reports do not include that space yet. Reading this field needs no lock.
   std::atomic<uint64_t> coming_bytes{0};
 };
 
@@ -144,13 +152,15 @@ struct MemberHints {
 struct Member {
   wire::ClusterNode node;  // node.number never changes. node.version is zero for a gRPC node.
   uint64_t host = 0;       // `host` caches host_id(node.host).
-  // state.load is unknown before the first report, and for nodes of wire version 1.
+  // `state` comes from the node's latest report. Check state.load.known before using the load,
+  // which is missing before the first report and for nodes of wire version 1.
   wire::NodeState state;
   Nanos reported_at = 0;
   // `lost` is true once the node has been unresponsive long enough to trigger re-replication.
   bool lost = false;
   Nanos slow_until = 0, restarts_until = 0;
-  // The value is empty for nodes before wire version 3, which do not support token revocation.
+  // `revocations_seen` is the version of the list of revoked tokens that the node has applied. It
+  // is empty for nodes older than wire version 3, which do not support revocation.
   std::optional<uint64_t> revocations_seen;
   PolicyKind policy = PolicyKind::kLru;
   bool follows_plan = false;

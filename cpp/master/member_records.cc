@@ -12,11 +12,11 @@ namespace {
 constexpr std::string_view kRecordPrefix = "members/", kDeferralPrefix = "missed/",
                            kDiskPrefix = "disks/", kAbsentPrefix = "absent/";
 constexpr const char* kIdKey = "id";
-// The removals saved for offline nodes are limited by their number of keys. Each request is charged
-// at least this many keys, so that tiny requests cannot flood the master's state store.
+// Many tiny remove requests could flood the master's state store while a node is offline. So each
+// saved request counts as at least this many keys towards the node's limit (kMissedKeysMax).
 constexpr size_t kDeferralKeysMin = 64;
-// Small deferred block removals are merged into larger entries. Merging stops at this many keys,
-// because etcd limits the size of a value.
+// The master merges the remove requests that it saves for offline nodes. An entry with this many
+// keys or more is not merged further, because etcd limits the size of a value.
 constexpr size_t kDeferralKeysMax = 4096;
 
 size_t weight_of(const wire::Missed& missed) {
@@ -197,8 +197,8 @@ bool MemberRecords::defer_all(uint64_t epoch, const std::string& digest, uint64_
   return !unstored_.contains(key_of(kDeferralPrefix, name));
 }
 
-// Saves a block removal for offline nodes. Saved removals are compacted as in an LSM tree: four
-// entries of similar size become one, so that the state store holds few entries.
+// Saves a remove request for offline nodes. To keep the number of stored entries low, it merges
+// four entries of similar size into one, as an LSM tree does.
 void MemberRecords::merge(Deferral deferral) {
   const auto kind_of = [](const Deferral& of) {
     return std::tie(of.missed.digest, of.missed.unpins, of.members, of.tenant);
@@ -255,8 +255,8 @@ void MemberRecords::make_room() {
   }
 }
 
-// Shrinks the backlog of block removals for the offline nodes in `members`. All removals in one
-// namespace are replaced by a single order to drop that namespace.
+// Clients have removed too many keys while the nodes in `members` were offline. To save space, this
+// forgets the removed keys of one namespace. The nodes must drop that whole namespace instead.
 void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
   using Space = std::pair<std::string, bool>;
   const auto space_of = [](const Deferral& of) {
@@ -269,7 +269,8 @@ void MemberRecords::coarsen(const std::map<uint64_t, size_t>& members) {
     by_tenant[deferral.tenant] += weight_of(deferral.missed);
     by_space[deferral.tenant][space_of(deferral)] += weight_of(deferral.missed);
   }
-  // Find the tenant with the most pending block removals, and pick its namespace that has the most.
+  // Choose the namespace to drop. Take the tenant that removed the most keys, and then the
+  // namespace from which that tenant removed the most.
   const Space space = heaviest_in(by_space[heaviest_in(by_tenant)]);
   for (const auto& [epoch, keys] : members)
     put(Deferral{{random_id().low, space.first, space.second, true, {}}, {epoch}, ""});
@@ -307,8 +308,8 @@ void MemberRecords::drop_members(const std::function<bool(const Deferral&, uint6
   for (const Deferral& deferral : changed) put(deferral);
 }
 
-// A restarted node's old record is kept until the node has applied the block removals that it
-// missed.
+// A restarted node gets a new record, but the remove requests that it missed still refer to its old
+// record. So the old record must stay until the node has applied those requests.
 void MemberRecords::tidy() {
   std::set<uint64_t> named;
   for (const auto& [name, deferral] : deferrals_)
@@ -317,8 +318,8 @@ void MemberRecords::tidy() {
   std::vector<uint64_t> needless;
   for (const auto& [epoch, record] : records_) {
     if (record.state == State::kReplaced && !named.contains(epoch)) {
-      // Do not erase the record until the state store shows that its node was replaced. Until then,
-      // another master may still save block removals for that node.
+      // A new process has replaced this node. Until that fact is persisted, other masters may still
+      // save remove requests for the old node. Keep its record until then.
       if (!unstored_.contains(key_of(kRecordPrefix, epoch))) needless.push_back(epoch);
     } else if (record.state == State::kReplaced
                    ? !has_storage(record.storage)
@@ -379,8 +380,9 @@ MemberRecords::Writes MemberRecords::take_writes() {
     writes.in_order.emplace_back(*key,
                                  at == values_.end() ? std::nullopt : std::optional(at->second));
   }
-  // Order the deletions after the other writes. If the state store fails partway through, a merged
-  // entry is then never lost together with the entries that it replaces.
+  // Put the deletions last, because the store may fail partway through the list. For example,
+  // merge() replaces several entries with one. Deleting them before writing the new entry could
+  // lose their data.
   std::ranges::stable_partition(writes.in_order,
                                 [](const auto& each) { return each.second.has_value(); });
   return writes;
@@ -408,9 +410,8 @@ std::vector<std::string> MemberRecords::on_read(uint64_t ticket, const Stored& s
         revived.push_back(*epoch);
     }
   }
-  // These records reappeared when the state store was restored from a backup. Mark them as
-  // inactive, because their nodes have probably left. A node that is still running will be
-  // registered again.
+  // The master's state was restored from a backup, which lists nodes that have probably left since.
+  // Mark those nodes as offline. Any that are still running will be registered again.
   for (const uint64_t epoch : revived) {
     write(key_of(kAbsentPrefix, epoch), std::nullopt);
     if (!unstored_.contains(key_of(kRecordPrefix, epoch))) forget(epoch);

@@ -1,30 +1,33 @@
-// MemberRecords holds the persisted list of a cluster's nodes, and the block removals that each
-// node missed while it was offline. Clients remove a block directly from every *active* node. For
-// an inactive (*forgotten*) node, the removal is saved here, so that the node cannot bring the
-// block back.
+// MemberRecords holds the persisted list of a cluster's nodes, and the remove requests that offline
+// nodes have missed. A client removes a block by asking every running node. An offline node could
+// later bring the block back, so the master saves the request until that node returns.
 //
-// A node's record goes through these states:
-//   1. It is active while the node runs.
-//   2. When the node goes offline, it is inactive (kForgotten), but still listed as *absent*.
-//   3. After a timeout it expires (is *struck off*), and is no longer listed.
-//   4. If there are too many expired records, the oldest is erased.
-// A record becomes active again when its node returns, and is *replaced* when another process joins
-// with its disk or pool. Records are keyed by the process's epoch.
+// The master keeps one record for each node process, keyed by the process's id (epoch). The record
+// has one of three states:
+//   kActive     The node is running.
+//   kForgotten  The node is offline. It becomes active again if it returns.
+//   kReplaced   Another process has joined with the node's disk or DRAM pool.
 //
-// The backlog of removals is bounded. If an offline node misses too many, it must drop whole
-// namespaces, or even all its blocks, when it returns.
+// An offline node stays in the cluster's node list at first, and is called *absent*. After a
+// timeout it *expires* and leaves the list. The master still remembers the last kAwayMax expired
+// nodes.
 //
-// If a node returns after its record was erased, its disks are emptied, because its missed removals
-// are unknown. The master recognises such disks by the cluster's membership id, which each disk
-// stores.
+// The master saves only a limited number of remove requests for an offline node. A node that misses
+// more must drop whole namespaces when it returns, or even all its blocks.
 //
-// The records are key-value pairs, which kvstore/master/leadership.py keeps in a file or in etcd:
-//   1. take_writes() returns the pending changes.
-//   2. The caller stores them, and reads the whole state back.
-//   3. on_read() merges that state.
-// A change takes effect in memory at once. Masters may overwrite each other's changes. The master
-// that hears from the member then repeats its change, and no lost write lets a member miss a
-// removal.
+// The master eventually forgets a node that stays offline. If that node returns, its disks are
+// emptied, because they may hold blocks that clients have removed. Each disk stores the cluster's
+// id(), so the master can tell a forgotten disk from a new one.
+//
+// kvstore/master/leadership.py persists this class's data as key-value pairs, in a file or in etcd
+// (the *state store*). Each sync has three steps:
+//   1. Call take_writes() to get the pending changes.
+//   2. Write them, and read the whole store back.
+//   3. Pass the result to on_read().
+//
+// A change takes effect in memory before it is persisted. Two masters may overwrite each other's
+// changes to a node's record. The master that still hears from the node then writes its change
+// again. Such a conflict never makes a node miss a remove request.
 //
 // Callers must hold Members::lock(). The class uses no clock or socket.
 #pragma once
@@ -41,16 +44,18 @@ namespace kvstore {
 
 class MemberRecords {
  public:
-  // At most this many records of expired members are kept. The oldest are erased first.
+  // The master remembers at most this many nodes that have timed out of the cluster. It forgets the
+  // oldest first.
   static constexpr size_t kAwayMax = 256;
-  // The master remembers up to kMissedKeysMax keys that were removed while a node was offline.
-  // Beyond that, the node must drop a whole namespace when it returns. The second, lower limit is
-  // for nodes whose membership has expired.
+  // The master remembers up to kMissedKeysMax keys that clients removed while a node was offline.
+  // If there are more, the node must drop a whole namespace when it returns. The limit falls to
+  // kExpiredMemberKeysMax once the node has timed out of the cluster.
   static constexpr size_t kMissedKeysMax = 131072, kExpiredMemberKeysMax = 16384;
-  // Offline nodes can have at most this many pending orders to drop a namespace, in total. Beyond
-  // that, the node with the most orders is told to drop all its blocks instead.
+  // A node that misses too many remove requests must drop whole namespaces when it returns. This
+  // constant limits the number of such namespaces across all offline nodes. Over the limit, the
+  // node with the most namespaces must drop all its blocks instead.
   static constexpr size_t kMissedNamespacesMax = 256;
-  // Journal positions are kept for this many disks. The least recently updated is dropped first.
+  // The master remembers at most this many disks. It forgets the least recently updated disk first.
   static constexpr size_t kDisksMax = 4096;
 
   enum class State : uint8_t { kActive, kForgotten, kReplaced };
@@ -60,7 +65,8 @@ class MemberRecords {
     // These ids identify the node's disks, and its DRAM pool if that survives restarts.
     std::vector<uint64_t> storage{};
     State state = State::kActive;
-    // Inactive records are numbered in the order in which they became inactive.
+    // A node that left more recently has a higher `order`. tidy() uses it to erase the oldest
+    // records first.
     uint64_t order = 0;
     void fields(auto& c) {
       c(node.epoch)(node.address, 1024)(node.host, 1024)(node.capacity_bytes)(node.version);
@@ -75,46 +81,50 @@ class MemberRecords {
   // Returns the random id of the cluster's persisted node list, or zero if the id is not known yet.
   uint64_t id() const;
 
-  // Marks a node's record as active. Any other record with the same disk or DRAM pool belongs to an
-  // earlier process, and is marked as replaced.
+  // Records that a node is running. Any earlier process that used the same disk or DRAM pool is
+  // marked as replaced.
   void activate(Record record);
   void forget(uint64_t epoch, bool as_absent = false);
-  // Returns the ids (epochs) of all node processes that have used this node's disks or DRAM pool,
-  // including `epoch` itself.
+  // A node gets a new id (epoch) each time it restarts. This returns `epoch` and the node's earlier
+  // ids that are still on record. They are recognised by a shared disk or DRAM pool.
   std::vector<uint64_t> with_predecessors(uint64_t epoch) const;
   bool is_absent(uint64_t epoch) const;
-  // Returns true if a node's record lists any of these disk or pool ids. Records in the state
-  // kReplaced are ignored.
+  // Returns true if any of these disks or DRAM pools belongs to a known node, running or offline.
+  // A process that has been replaced by a newer one does not count.
   bool has_storage(std::span<const uint64_t> storage) const;
-  // Erases the record of a node that cannot return with its old blocks.
+  // Erases a node's record, so the master stops saving remove requests for it. Use this when the
+  // node's blocks are gone for good.
   void erase(uint64_t epoch);
-  // Returns true once the state store lists the node as active. This implies that the master has
-  // loaded all block removals that the node missed while offline.
+  // Returns true once the persisted node list shows this node as running. The master rereads the
+  // whole state after each write. So by then it has also loaded every remove request that the node
+  // missed while offline.
   bool is_stored(uint64_t epoch) const;
 
   // ---- the latest position of each disk (values/disk_history.h)
-  // Returns a disk's latest journal position, which is used to detect outdated clones of the disk.
-  // The position is kept even after the disk's node has left.
+  // Returns the last journal transaction that the master has recorded for a disk, even if its node
+  // has left. A disk that returns without this transaction is an outdated clone.
   std::optional<DiskPosition> position_of(uint64_t disk) const;
   void set_position(uint64_t disk, DiskPosition position);
 
   // ---- missed removals
-  // Returns the offline nodes that must be told later about a block removal in this namespace. A
-  // node that will drop the whole namespace anyway is left out. If `unpins` is true, the same
-  // applies to unpinning blocks.
+  // Returns the offline nodes that would miss a remove request in the namespace `digest`. Nodes
+  // that must drop that whole namespace anyway are left out. Set `unpins` to ask about an unpin
+  // request instead.
   std::vector<uint64_t> to_defer_for(const std::string& digest, bool unpins = false) const;
-  // Saves a block removal for delivery to nodes that are offline. Pass the result to has_read() to
-  // learn whether the removal has been persisted.
+  // Saves a remove request for delivery to nodes that are offline. Pass the result to has_read() to
+  // learn whether the request has been persisted.
   uint64_t defer(const std::string& tenant, const std::string& digest, wire::Defer request);
-  // Records that the node must drop a whole namespace, and returns true if that order is already
-  // persisted. `digest` identifies the namespace, or is wire::Missed::kEverything or kDisks.
+  // Saves a request for a node to drop the whole namespace `digest`. Returns true if the request is
+  // already persisted. `digest` may also be wire::Missed::kEverything (drop all blocks) or kDisks
+  // (drop all blocks on SSD).
   bool defer_all(uint64_t epoch, const std::string& digest, uint64_t name = random_id().low);
-  // Returns the block removals that this node missed while offline. They include those missed by
-  // earlier processes that used the same disks or DRAM pool.
+  // Returns the remove requests that this node missed while offline, including those from before it
+  // restarted.
   std::vector<const wire::Missed*> missed_by(uint64_t epoch) const;
   void on_applied(uint64_t epoch, std::span<const uint64_t> names);
 
-  // Erases the node records and deferred block removals that are obsolete. REQUIRES: is_known().
+  // Erases obsolete node records, along with the remove requests that were saved for those nodes.
+  // REQUIRES: is_known().
   void tidy();
 
   // ---- storing
@@ -138,9 +148,9 @@ class MemberRecords {
   int event_fd() const { return wanted_.fd(); }
   bool wants_sync() const { return taken_ticket_ < ticket_; }
   Writes take_writes();
-  // Merges in the data read from the master's state store, and returns the keys of any corrupt
-  // values. Pass true for `rewound` if the state store has lost data, so that the lost entries are
-  // written again.
+  // Merges `stored`, which was just read from etcd or the state file. Returns the keys whose values
+  // are corrupt. Set `rewound` if the store has lost data, for example after a restore from backup.
+  // The master then writes the lost entries again.
   std::vector<std::string> on_read(uint64_t ticket, const Stored& stored, bool rewound);
   void on_failure(std::string error) { error_ = std::move(error); }
 
@@ -148,7 +158,8 @@ class MemberRecords {
   struct Deferral {
     wire::Missed missed;
     std::vector<uint64_t> members;
-    std::string tenant;  // The tenant comes from the token of the client that removed the keys.
+    // `tenant` is the authenticated tenant of the client that removed the keys.
+    std::string tenant;
     void fields(auto& c) { c(missed).list(members, wire::kNodesMax)(tenant); }
   };
   struct Disk {
@@ -158,7 +169,7 @@ class MemberRecords {
     void fields(auto& c) { c(id)(position)(order); }
   };
   void put(const Record& record);
-  // Writes a deferred block removal, or erases it if no node needs it any more.
+  // Stores a remove request that offline nodes have missed, or erases it once no node needs it.
   void put(const Deferral& deferral);
   void write(const std::string& key, const std::optional<std::string>& value);
   bool take(const std::string& key, const std::optional<std::string>& value);
@@ -171,13 +182,15 @@ class MemberRecords {
 
   Stored values_;  // values_ mirrors the state store, plus the changes that are not stored yet.
   std::map<uint64_t, Record> records_;
-  std::map<uint64_t, Disk> disks_;          // The key is the disk's id.
-  std::map<uint64_t, Deferral> deferrals_;  // The key is wire::Missed::name.
-  // unstored_ maps each key with a pending write to the sequence number (ticket) of that write.
+  std::map<uint64_t, Disk> disks_;  // The key is the disk's id.
+  // deferrals_ holds the remove requests saved for offline nodes, by id (wire::Missed::name).
+  std::map<uint64_t, Deferral> deferrals_;
+  // unstored_ holds the keys whose latest change is not persisted yet. The value is that change's
+  // sequence number.
   std::map<std::string, uint64_t> unstored_;
   uint64_t changes_ = 0, ticket_ = 0, taken_ticket_ = 0, read_ticket_ = 0;
   bool is_durable_ = false;
-  // first_read_ is the number of records that the first read found.
+  // first_read_ is the number of nodes that the persisted list held when this master first read it.
   std::optional<size_t> first_read_;
   std::string error_;
   Event wanted_;
