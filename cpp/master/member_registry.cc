@@ -116,8 +116,8 @@ void MemberRegistry::store_positions(const Member& member) {
 }
 
 // The master eventually forgets an offline node, along with the remove requests that the node
-// missed. If such a node rejoins, any of its blocks may be stale. Returns what the joining node must
-// drop: all blocks (kEverything), its SSD blocks (kDisks), or nothing (null).
+// missed. If such a node rejoins, any of its blocks may be stale. Returns what the joining node
+// must drop: all blocks (kEverything), its SSD blocks (kDisks), or nothing (null).
 const char* MemberRegistry::lost_removals(const wire::Join& join) const {
   if (member_records_.id() == 0 || member_records_.find(join.self.epoch) != nullptr) return nullptr;
   if (join.membership_id == member_records_.id() && !member_records_.has_storage(join.storage))
@@ -206,8 +206,8 @@ void MemberRegistry::register_member(Member& member, const wire::Join* join) {
     member.record.has_changed = false;
   }
   for (const auto all = members_.snapshot(); const auto& [number, other] : *all) {
-    // A periodic report may be stale, so it must not push a responsive node out of the cluster. Only
-    // a Join request may do that.
+    // A periodic report may be stale, so it must not push a responsive node out of the cluster.
+    // Only a Join request may do that.
     if (other.get() == &member || (join == nullptr && !other->node.suspect)) continue;
     const std::vector<uint64_t>& storage = other->record.storage;
     if (std::ranges::find_first_of(storage, member.record.storage) != storage.end()) {
@@ -289,8 +289,8 @@ std::vector<wire::Missed> MemberRegistry::take_missed(Member& member) {
     if (!member.record.missed_sent.contains(missed->name)) unsent.push_back(*missed);
   }
   member.record.missed_sent = {names.begin(), names.end()};
-  // A node older than wire version 4 cannot replay the remove requests that it missed. It will never
-  // acknowledge them, so mark them as done now.
+  // A node older than wire version 4 cannot replay the remove requests that it missed. It will
+  // never acknowledge them, so mark them as done now.
   if (member.node.version < 4) member_records_.on_applied(member.node.epoch, names);
   return unsent;
 }

@@ -38,7 +38,8 @@ class MemberRegistry {
   // if the master cannot save those removals for the node (see can_be_owed()).
   void mark_absent(Member& member);
   // Returns true if the master can save remove requests while this node is offline, and deliver
-  // them later. The master needs a state store for that, and the node needs wire version 4 or later.
+  // them later. The master needs a state store for that, and the node needs wire version 4 or
+  // later.
   bool can_be_owed(const Member& member) const;
   // Removes the node from the master's in-memory table. The state store keeps its entry for the
   // node, because the node may come back with its blocks.
@@ -84,8 +85,8 @@ class MemberRegistry {
 
   Members& members_;
   MemberRecords member_records_;
-  // returning_ holds the ids (epochs) of the nodes that are rejoining after being offline. Each must
-  // wait until the state store lists it as active again.
+  // returning_ holds the ids (epochs) of the nodes that are rejoining after being offline. Each
+  // must wait until the state store lists it as active again.
   std::set<uint64_t> returning_;
   // publish() saves member_records_.changes() here, so that its next call can return early if
   // nothing has changed.

@@ -1,6 +1,6 @@
-// OtherMasters holds what the cluster's other masters have seen: their hit statistics, and the nodes
-// that their clients had trouble with. Masters do not connect to each other, so the nodes relay this
-// data (member/match_relay.h).
+// OtherMasters holds what the cluster's other masters have seen: their hit statistics, and the
+// nodes that their clients had trouble with. Masters do not connect to each other, so the nodes
+// relay this data (member/match_relay.h).
 //
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once

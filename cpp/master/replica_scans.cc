@@ -10,12 +10,12 @@ constexpr unsigned kDrainRoundsMax = 6;
 
 }  // namespace
 
-// Starts a scan of the node for under-replicated blocks, if one is due. A running scan is allowed to
-// finish first. Otherwise, frequent membership changes could restart it forever.
+// Starts a scan of the node for under-replicated blocks, if one is due. A running scan is allowed
+// to finish first. Otherwise, frequent membership changes could restart it forever.
 void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, Nanos now) {
   MemberCopies& copies = member.copies;
-  // An operator who asks for a dry run of a drain is waiting for the answer. So start the dry run at
-  // once, even if that interrupts another scan of the node's blocks.
+  // An operator who asks for a dry run of a drain is waiting for the answer. So start the dry run
+  // at once, even if that interrupts another scan of the node's blocks.
   if (dry_run != 0 && dry_run != copies.dry_run.number && dry_run != copies.scan.count.number) {
     if (!settled) return;
     if (copies.scan.pass != Pass::kNone) copies.scan_due = 0;
@@ -31,8 +31,8 @@ void CopyScheduler::begin_scan(Member& member, uint32_t dry_run, bool settled, N
       return;
     const bool any = std::ranges::any_of(
         members_.table(), [](const auto& row) { return row.second->is_destination(); });
-    // A drain fails if no other node can take the blocks. But a master that has just started may not
-    // know all nodes yet, so give them time to join.
+    // A drain fails if no other node can take the blocks. But a master that has just started may
+    // not know all nodes yet, so give them time to join.
     if (!any && copies.drain.since_join && !settled) return;
     copies.drain.progress.stage =
         any ? wire::DrainStage::kRunning : wire::DrainStage::kNoDestination;

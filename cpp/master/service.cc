@@ -125,8 +125,8 @@ Outcome locate(Master& master, const std::string& digest, const std::string& ten
   if (changed || message.wants_states) {
     std::vector<MemberStatus> members = master.members(now);
     // Clients older than wire version 4 remove a block only from the nodes in this list. They must
-    // see offline nodes too, or they would report success while an offline node still has the block.
-    // Newer clients leave offline nodes to the master.
+    // see offline nodes too, or they would report success while an offline node still has the
+    // block. Newer clients leave offline nodes to the master.
     if (version >= 4) std::erase_if(members, std::mem_fn(&MemberStatus::absent));
     if (changed) located.nodes = nodes_of(members);
     located.states = states_of(members);

@@ -109,8 +109,8 @@ class Membership::MasterLink {
   const std::string name_;
   Reporter reporter_;
   std::atomic<bool> stopping_{false}, ending_{false};
-  // stays_ needs no lock. end() writes it before setting ending_, and the thread reads it only after
-  // seeing ending_ set.
+  // stays_ needs no lock. end() writes it before setting ending_, and the thread reads it only
+  // after seeing ending_ set.
   std::optional<bool> stays_;
   std::thread thread_;
 };

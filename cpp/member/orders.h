@@ -76,8 +76,8 @@ class Orders {
   Nanos replied_at_ = 0;  // replied_at_ is the time of the leader's last reply.
   // instructions_ holds the leader's latest instructions, except for the copy orders.
   wire::CopyInstructions instructions_;
-  // The leader sends this count of under-replicated blocks. While there is no leader, the node keeps
-  // the last value.
+  // The leader sends this count of under-replicated blocks. While there is no leader, the node
+  // keeps the last value.
   uint64_t under_replicated_blocks_ = 0;
   ReplicaScan scan_;
 };

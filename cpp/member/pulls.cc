@@ -59,8 +59,8 @@ std::optional<Pulls::Pull> Pulls::next(Nanos now) {
     queue_.pop_front();
     std::vector<BlockKey>& keys = pull.order.keys;
     // After a burst of remove requests, the node cannot remember every removed key. It then refuses
-    // copies for a while, because a copy might bring a removed block back. Report a failure, so that
-    // the master retries later.
+    // copies for a while, because a copy might bring a removed block back. Report a failure, so
+    // that the master retries later.
     if (std::erase_if(keys, [&](const BlockKey& key) { return replicas.refuses(key, now); }) > 0)
       pull.done.failed = true;
     std::erase_if(keys, [&](const BlockKey& key) { return replicas.holds_in_memory(key); });
@@ -129,9 +129,9 @@ void Pulls::commit(Pull& pull, const wire::CopiedBlock& block, SlotId slot, bool
   }
   const bool hot = pull.order.reason == wire::CopyReason::kHot;
   const Status status = replicas.commit(block, slot, hot, pull.asked_at);
-  // kMiss means that the node refused the copy, because a client recently removed this block. Report
-  // a failure, so that the master retries later. A drain cannot wait that long, so it skips the
-  // block instead.
+  // kMiss means that the node refused the copy, because a client recently removed this block.
+  // Report a failure, so that the master retries later. A drain cannot wait that long, so it skips
+  // the block instead.
   pull.lost_blocks |= status == Status::kMiss && pull.order.reason != wire::CopyReason::kDrain;
   if (status != Status::kOk) return;
   ++pull.done.copied;
