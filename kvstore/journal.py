@@ -34,7 +34,7 @@ from kvstore.errors import DiskUnavailable
 
 PAUSE_S: Final = 1.0  # The threads retry failed writes and check for shutdown at this interval.
 ROOM_BYTES: Final = 16 << 20
-# At shutdown, a node spends at most this long writing its DRAM blocks to the SSD.
+# At shutdown, a node gets this long to write its DRAM blocks to the SSD. Callers may allow longer.
 CLOSE_S: Final = 5.0
 _MAP_BYTES: Final = 1 << 20  # LMDB's map starts at this size, and doubles when it is full.
 # At startup, the journal is passed to the C++ core in chunks of about this size.
@@ -42,7 +42,7 @@ _PIECE_BYTES: Final = 1 << 20
 # More threads than this would only contend for locks while restoring the SSD tier.
 _RESTORERS_MAX: Final = 16
 _SUM: Final = b"sum"
-# Journal entries that describe a region of the SSD have keys with one of these prefixes.
+# These key prefixes mark the journal's lists of blocks (r), access times (u) and deletions (x).
 _OF_REGIONS: Final = (b"r", b"u", b"x")
 _WHY_EMPTY: Final = {
     "damaged": "the journal is damaged",
@@ -50,12 +50,12 @@ _WHY_EMPTY: Final = {
     "stale": "the disk was away while the others served, and may hold what was removed since",
 }
 
-_META_END: Final = 152  # Each of LMDB's first two pages starts with this many bytes of metadata.
+_META_END: Final = 152  # An LMDB file's first two pages each start with 152 bytes of metadata.
 _LMDB_MAGIC: Final = b"\xde\xc0\xef\xbe"
 
 Change: TypeAlias = tuple[bytes, bytes | None]
 Head: TypeAlias = dict[bytes, bytes]
-# A Piece is a chunk of the journal, with all entries for a few SSD regions.
+# A Piece is a batch of journal entries that the C++ core restores in one call.
 Piece: TypeAlias = dict[bytes, memoryview]
 _A = TypeVar("_A")
 _R = TypeVar("_R")
@@ -101,14 +101,17 @@ class Journal:
             self._users -= 1
             if self._users > 0:
                 return
-        # A thread cannot join itself, so a journal thread must close from a new thread.
+        # `close` joins the journal's threads. If this is one of them, run `close` on a new thread.
         if threading.current_thread() in self._threads:
             threading.Thread(target=self.close, name="kvstore-close").start()
         else:
             self.close()
 
     def close(self, timeout_s: float = CLOSE_S) -> None:
-        """Saves blocks from DRAM to the SSD until the timeout, and then closes the journals."""
+        """Saves blocks from DRAM to the SSD, and then closes the journals.
+
+        Saving stops after `timeout_s` or `CLOSE_S`, whichever is longer.
+        """
         if lost := self._node.ssd_save(int(max(CLOSE_S, timeout_s) * 1e9)):
             self._hear(
                 f"{lost} pinned blocks are lost: the SSD tier had no time, room or write budget"
@@ -122,7 +125,7 @@ class Journal:
             for table in self._tables.values():
                 table.close()
             self._node.ssd_close()
-            del self._node  # Dropping the node lets its pool be freed.
+            del self._node  # Drop the reference, so that the node's memory can be freed.
 
     def _restore(self, needed: bool) -> None:
         missing = self._node.ssd_missing()
@@ -161,8 +164,9 @@ class Journal:
             self._tables[disk], _ = _open(path)
 
     def _restore_regions(self, plans: list[tuple[str, int | None, int]]) -> None:
-        """Restores all regions in parallel. Each thread starts with one disk, then helps the
-        others.
+        """Rebuilds the index of the blocks on SSD from the journals, using several threads.
+
+        Each thread starts on one disk, and then helps with the other disks.
         """
         failed = threading.Event()
 
@@ -286,8 +290,10 @@ def _is_cut(file: Path) -> bool:
 
 
 def _hash(key: bytes, value: bytes) -> int:
-    """Hashes one entry for the journal's checksum. Block lists are left out because they have their
-    own checksums, so one corrupt list does not invalidate the whole journal.
+    """Hashes one entry for the journal's checksum.
+
+    An entry whose key starts with "r" lists stored blocks and has its own checksum. Only its key is
+    hashed, so that one corrupt list does not invalidate the whole journal.
     """
     return xxhash.xxh3_64_intdigest(key if key[:1] == b"r" else key + b"=" + value)
 
@@ -334,8 +340,10 @@ def _lines(reading: lmdb.Transaction, letter: bytes) -> Iterator[tuple[bytes, me
 
 
 def _pieces(reading: lmdb.Transaction, step: int) -> Iterator[Piece]:
-    """Yields the journal's entries in chunks. The SSD's regions are restored in groups of `step`,
-    so a chunk never splits such a group.
+    """Yields the journal entries that describe stored blocks, in batches of about `_PIECE_BYTES`.
+
+    The SSD is divided into numbered regions, and the C++ core restores `step` consecutive regions
+    together. All entries for those regions therefore go into the same batch.
     """
     others = [_lines(reading, letter) for letter in _OF_REGIONS[1:]]
     ahead = [next(lines, None) for lines in others]
@@ -365,7 +373,7 @@ def _apply(writing: lmdb.Transaction, changes: list[Change]) -> None:
     with writing.cursor() as cursor:
         for key, value in changes:
             found = cursor.set_range(key)
-            # Delete all entries with this prefix. A complete key matches only itself.
+            # Delete every entry that starts with `key`. For an update, that is just the old entry.
             while found and bytes(cursor.key()).startswith(key):
                 total ^= _hash(bytes(cursor.key()), bytes(cursor.value()))
                 found = cursor.delete()

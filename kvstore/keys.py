@@ -22,7 +22,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.spec import CHAIN_BYTES, BlockSpec, check_int, check_salt, check_shard, utf8
 from kvstore.types import KEY_BYTES, BlockKey
 
-# One block's extra keys, including their length prefixes, may total this many bytes.
+# A block's key can include extra data, such as image hashes. This limits that data's encoded size.
 EXTRA_BYTES_MAX: Final = 1 << 20
 ID_MAX: Final = (1 << 64) - 1
 
@@ -44,9 +44,11 @@ class Keys:
     """An immutable sequence of 32-byte block keys. `keys[i]` is a `BlockKey`; `keys[a:b]`,
     `keys[mask]` and `keys[[i, j]]` are Keys. `np.asarray(keys)` is an (n, 32) uint8 array.
 
-    Keys remember their namespace and its `version`. Except in a cluster, a put refuses keys that
-    were computed before the last `clear()`. A store refuses keys of another namespace. Keys built
-    from raw bytes or an array have no `namespace_id`, so they work in any namespace.
+    Keys remember their namespace, and a store refuses keys of another namespace. Keys built from
+    raw bytes or an array have no `namespace_id`, so they work in any namespace.
+
+    Keys also remember the namespace's `version`. Outside a cluster, a put refuses keys that were
+    computed before the last `clear()`.
     """
 
     __slots__ = ("_array", "_namespace_id", "_version")
@@ -84,7 +86,7 @@ class Keys:
 
     @property
     def version(self) -> int:
-        """Returns the version that the namespace had when these keys were made."""
+        """Returns the namespace's version when these keys were made. `clear()` starts a new one."""
         return self._version
 
     @property
@@ -152,11 +154,13 @@ def make_keys(
 ) -> Keys:
     """Returns the keys of the full blocks of `token_ids`. Key i hashes all tokens through block i.
 
-    salt: requests with different salts share no blocks; b"" means no salt.
-    extra: None, bytes or a list of bytes for each full block, such as an image's digest or an
-        adapter. None equals an empty list, but b"" counts as an extra key.
-    parent: the previous block's key (or its first 28 bytes), to continue a chain. It already
-        includes the salt.
+    Requests with a different `salt` share no blocks; b"" means no salt.
+
+    `extra` adds data to each full block's key, such as the hash of an image or a LoRA adapter. Each
+    item is None, bytes or a list of bytes. None and [] add nothing, but b"" changes the key.
+
+    To continue a prompt, pass the previous block's key (or its first 28 bytes) as `parent`. That
+    key already includes the salt.
 
     Raises InvalidArgument with the position and value of an invalid token id.
     """

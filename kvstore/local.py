@@ -23,7 +23,7 @@ def look_for_ucx() -> None:
     is used only if the system has no UCX.
     """
     # Send UCX's log to stderr, so that it does not mix with the program's output.
-    # Do not set UCX_LOG_FILE once UCX is loaded, because it would only trigger a warning.
+    # Once UCX is loaded, setting UCX_LOG_FILE has no effect and triggers a warning.
     if b"/libucs" not in Path("/proc/self/maps").read_bytes():
         os.environ.setdefault("UCX_LOG_FILE", "stderr")
     extra = importlib.util.find_spec("libucx")
@@ -39,9 +39,11 @@ def make_node(
 ) -> tuple[_core.Node, Journal | None]:
     """Creates a storage node, and restores its SSD tier if it has one.
 
-    `daemon` holds the options of `kvstore node`, or None for an embedded store. The `say` callback
-    reports disk failures. In a warm restart, the `claim_pool` callback returns the file descriptors
-    of the previous process's memory pool, and the node takes ownership of them.
+    `daemon` holds the options of `kvstore node`. It is None if the node runs inside a client. The
+    `say` callback reports disk failures.
+
+    A restarted node can take over the previous process's memory. The `claim_pool` callback returns
+    the file descriptors of that memory, and the node then owns them.
 
     In a cluster, restored blocks are served only after a master has reported which namespaces were
     invalidated while the node was down.

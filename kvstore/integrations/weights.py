@@ -18,7 +18,7 @@ from typing import Final
 from kvstore.errors import InvalidArgument
 
 _SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-_SAMPLES: Final = 64  # The fingerprint reads this many samples from each weight file.
+_SAMPLES: Final = 64  # Each weight file is sampled at 64 evenly spaced offsets for hashing.
 _SAMPLE_BYTES: Final = 32 << 10
 _OF_TRAINERS: Final = re.compile(
     r"(training_args|optimizer|scheduler|scaler|rng_state(_\d+)?)\.\w+"
@@ -29,14 +29,17 @@ _OF_SAFETENSORS: Final = ("auto", "hf", "safetensors", "fastsafetensors", "runai
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A fingerprint, together with its inputs (`facts`) under names that a user recognizes."""
+    """A hash that identifies a model's weights and settings.
+
+    `facts` lists each input of the hash under a readable name, so users can see why hashes differ.
+    """
 
     fingerprint: str
     facts: dict[str, str]
 
 
 def setting_facts(settings: Iterable[str]) -> list[tuple[str, str]]:
-    """Pairs each `name=value` string with its name."""
+    """Turns each string "name=value" into the pair ("name", "name=value")."""
     return [(setting.partition("=")[0], setting) for setting in settings]
 
 

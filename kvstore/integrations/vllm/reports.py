@@ -29,12 +29,12 @@ _OF_PINS: Final = {
     "pinned_bytes": "The part of these pools that the rank has pinned; the CPU copies the rest.",
     "pin_gpu_bytes": "The GPU memory that the rank's pins have taken.",
 }
-# This stats entry maps a worker's rank to its three page-locking gauges (see `_OF_PINS`).
+# Under this stats key, each worker reports how much host memory it has page-locked for its GPU.
 PINS: Final = "pins"
 _BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 # This entry of the scheduler's stats holds the labels of the vllm:kvstore_info metric.
 IDENTITY: Final = "identity"
-# This stats entry lists the namespaces that the vllm:kvstore_splits_info metric exports.
+# Under this stats key, the scheduler lists the other namespaces from which the engine loads KV.
 OTHER_SPLITS: Final = "other_splits"
 _IDENTITY_LABELS: Final = ("namespace", "node", "host", "groups")
 
@@ -155,7 +155,7 @@ class Metrics(KVConnectorPromMetrics):
             if (gauge, values) in series:
                 continue
             gauge.labels(*values).set(0)
-            # Old Prometheus series are removed, since every weight update creates a new one.
+            # Each weight update starts a new Prometheus series, so remove the old one.
             # With Ray or several API servers, Prometheus series cannot be removed, only set to 0.
             if hasattr(gauge, "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
                 gauge.remove(*values)

@@ -42,7 +42,7 @@ from kvstore.keys import make_keys
 
 _log = init_logger("vllm.kvstore")
 _STALE_S: Final = 1.0  # A prefix match older than this is repeated before it is used.
-# A decode engine polls for a prefill engine's blocks at an interval within these bounds.
+# A decode engine polls the store for prefilled blocks. These are its shortest and longest pauses.
 _AGAIN_S: Final = (0.002, 0.05)
 _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 
@@ -50,8 +50,8 @@ _NO_ADAPTER: Final = "its LoRA adapter has changed, or cannot be read"
 class _State(enum.Enum):
     """A request's state in the connector. A preempted request goes back to STARTING."""
 
-    AWAITING = enum.auto()  # The request polls for blocks that a prefill engine has announced.
-    MATCHING = enum.auto()  # The request waits for its LoRA digest or its prefix match.
+    AWAITING = enum.auto()  # The request waits for a prefill engine's blocks to reach the store.
+    MATCHING = enum.auto()  # The request waits for its prefix lookup or its LoRA adapter's hash.
     STARTING = enum.auto()  # The prefix match is done, and the request waits for its first step.
     RUNNING = enum.auto()  # The request is being computed, and its full blocks are saved.
 
@@ -66,7 +66,7 @@ class _Tracked:
     arrived_s: float
     state: _State
     adapter: Adapter | None = None
-    keys: kvstore.Keys | None = None  # `keys` covers the request's full blocks so far.
+    keys: kvstore.Keys | None = None  # `keys` has one key for each full block hashed so far.
     # `tails` holds the keys of the partial blocks that the last prefix match looked up.
     tails: kvstore.Keys | None = None
     pending: hits.PendingHits | None = None
@@ -77,16 +77,18 @@ class _Tracked:
     # `on_disk` is the number of matched tokens that were on SSD at the first lookup.
     on_disk: int = 0
     asked_s: float = 0.0
-    asked_at: int = 0  # `asked_at` is the request's preemption count when its match began.
-    loaded_at: int = -1  # `loaded_at` is the request's preemption count when its last load began.
-    # This flag is set while an expired lookup is repeated, so that it is not repeated forever.
+    # `asked_at` is `num_preemptions` at the last lookup. A later preemption forces a new lookup.
+    asked_at: int = 0
+    # `loaded_at` is `num_preemptions` at the last load, so a later preemption can be detected.
+    loaded_at: int = -1
+    # If true, this lookup replaces an expired one. Its result is accepted even if it arrives late.
     renewed: bool = False
     local: int = 0  # `local` is the hit length in vLLM's own prefix cache.
     loaded: int = 0  # `loaded` is the token position at which the last load ended.
-    # `loading` lists the last load's pages, so that failures can be counted in the statistics.
+    # `loading` lists the pages of the last load. It is used to count the blocks that fail to load.
     loading: Sequence[int] = ()
     saved: int = 0  # `saved` is the length of the prefix that is stored or being saved.
-    # `snapshot` is the position of the last saved recurrent state within the prompt.
+    # `snapshot` is the last token position in the prompt whose recurrent (Mamba) state is saved.
     snapshot: int = 0
     last_state: int = 0  # `last_state` is the position of the most recently saved recurrent state.
     # If true, the request's pages may hold KV from replaced weights or a replaced adapter.
@@ -94,12 +96,19 @@ class _Tracked:
 
     @property
     def has_keys(self) -> bool:
-        """Returns False if the request's LoRA adapter has no digest yet, or has changed."""
+        """Returns whether the request's block keys can be computed.
+
+        With LoRA, the keys include a hash of the adapter. That hash is missing until the workers
+        report it, and is dropped if the adapter changes.
+        """
         return self.adapter is None or bool(self.adapter.digest)
 
     @property
     def lora(self) -> str:
-        """Returns the short LoRA digest that is sent to a decode engine, or "" without one."""
+        """Returns a short hash of the request's LoRA adapter, or "" if there is no hash.
+
+        Prefill and decode engines compare this hash to check that they loaded the same adapter.
+        """
         return self.adapter.digest[:8].hex() if self.adapter and self.adapter.digest else ""
 
 
@@ -114,7 +123,7 @@ class Scheduler:
         self._request_keys = RequestKeys(vllm_config)
         self._speculation = vllm_config.speculative_config
         self._has_draft = internals.draft_keeps_kv(vllm_config)
-        # `_lookahead` is 1 if the draft model requires dropping a hit's last block, and else 0.
+        # `_lookahead` is 1 if vLLM drops each hit's last block, as older releases do for EAGLE.
         self._lookahead = int(internals.draft_looks_ahead(vllm_config))
         parallel = vllm_config.parallel_config
         self._steps_alone = parallel.pipeline_parallel_size == parallel.data_parallel_size == 1
@@ -133,21 +142,21 @@ class Scheduler:
             except (ImportError, AttributeError) as error:
                 _log.warning("this vLLM lacks an API (%s), so the store has no KV events", error)
         self.block_pool: Any = None  # `bind_gpu_block_pool` sets this to vLLM's BlockPool.
-        self.alone = True  # A hook clears this flag if the connector is inside a MultiConnector.
+        self.alone = True  # `alone` becomes false if this connector runs inside a MultiConnector.
         self.model_config: Any = vllm_config.model_config
         self.weights = WeightVersion(
             options.run, fixed=options.fixed_weights, on_change=self._on_new_weights
         )
-        # If true, vLLM's own prefix cache may hold KV that was computed with other weights.
+        # If true, vLLM's own prefix cache may hold wrong KV, for example after a weight update.
         self._cache_outdated = False
         self._tracked: dict[str, _Tracked] = {}
-        # These requests get a prefetch if their match finds blocks on SSD.
+        # Once these requests' lookups finish, any blocks found on SSD are prefetched into DRAM.
         self._asked: dict[str, _Tracked] = {}
         self._prefetches = Prefetches(_log)
-        # Each entry is (request, block tables, end token) of a finished request with unsaved KV.
+        # `_ended` lists finished requests with KV left to save: (request, block tables, end token).
         self._ended: list[tuple[_Tracked, Sequence[list[int]], int]] = []
         self._loads: list[Move] = []
-        # `_checkpoints` holds the pages that receive recurrent-state checkpoints in this step.
+        # `_checkpoints` holds the pages into which vLLM writes Mamba checkpoints during this step.
         self._checkpoints: dict[int, tuple[str, int]] = {}
         # `_copied` holds the destination pages of vLLM's page copies in this step.
         self._copied: set[int] = set()
@@ -163,7 +172,7 @@ class Scheduler:
     # ---- matching and loading
 
     def begin(self, request: Any) -> _Tracked:
-        """Tracks a new request, and starts its prefix match before vLLM asks for the result."""
+        """Tracks a new request, and starts looking up its prefix in the store in the background."""
         handover = read_handover(request.kv_transfer_params)
         limits = read_limits(request.kv_transfer_params)
         if limits.invalid and self._warnings.due("limits"):
@@ -224,7 +233,7 @@ class Scheduler:
             if adapter.digest is not None and awaits:
                 self._end_handover(tracked, _NO_ADAPTER)
             return None if adapter.digest is None else 0, False
-        # vLLM repeats a lookup after a load only if the load failed or the request was preempted.
+        # If vLLM asks again after a load and has not preempted the request, that load has failed.
         failed = tracked.loaded_at == request.num_preemptions
         if not self._answered(tracked) or (awaits and self._waits(tracked, num_computed)):
             return None, False
@@ -243,7 +252,7 @@ class Scheduler:
         return (tokens - num_computed, not self._options.sync) if tokens else (0, False)
 
     def _trust_empty_cache(self) -> None:
-        """Resets the stale-KV flags once vLLM's prefix cache is empty, since no old KV remains."""
+        """Starts trusting vLLM's prefix cache again once it is empty, as no stale KV can remain."""
         in_doubt = self._cache_outdated or self._adapters.has_cached()
         if in_doubt and internals.pool_is_empty(self.block_pool):
             self._cache_outdated = False
@@ -254,7 +263,7 @@ class Scheduler:
     ) -> int:
         """Returns the length of the longest stored prefix from which vLLM can resume, or 0.
 
-        The hit must exclude the prompt's last token in these cases:
+        Sometimes vLLM must compute the prompt's last token itself, so the hit must end earlier:
 
         - With recurrent state, vLLM would apply that token twice.
         - With a sliding window, the KV needed to recompute it may be gone.
@@ -263,7 +272,7 @@ class Scheduler:
         """
         whole = self.rules.is_plain and not (self._options.sync or self._has_draft)
         limit = tracked.limits.load_end(num_computed, request.num_tokens - (not whole))
-        # If decode and prefill compute different KV, only the prompt's tokens may be loaded.
+        # Unknown layer types may compute different KV in decode, so do not load generated tokens.
         if not self.rules.saves_answers:
             limit = min(limit, request.num_prompt_tokens)
         tokens = tracked.saved
@@ -290,9 +299,10 @@ class Scheduler:
         return self._cache_outdated
 
     def _answered(self, tracked: _Tracked) -> bool:
-        """Returns whether a recent prefix match has finished, and starts a new one if needed.
+        """Returns whether the result of the request's prefix lookup is ready to use.
 
-        If the match raised an error, `tracked.match` is None.
+        Starts a lookup if there is none yet, or if the last result is out of date. A failed lookup
+        also counts as ready, and leaves `tracked.match` as None.
         """
         if tracked.keys is None or tracked.asked_at != tracked.request.num_preemptions:
             self._ask(tracked)
@@ -354,7 +364,7 @@ class Scheduler:
             self._link.note_match(answered=blocks.answered)
 
     def _waits(self, tracked: _Tracked, num_computed: int) -> bool:
-        """Returns whether to keep waiting for blocks that a prefill engine has announced."""
+        """Returns whether this decode engine should keep waiting for the prefill engine's KV."""
         most = tracked.limits.load_end(num_computed, self._hit_most(tracked.request))
         most -= most % self.rules.step
         wanted = min(tracked.handover.awaited, most)
@@ -376,7 +386,7 @@ class Scheduler:
             )
         elif tracked.handover.lora != tracked.lora:
             why = "the engines have loaded different bytes for the LoRA adapter"
-        # Give up only if the lookup began after the deadline, so that late blocks are found.
+        # Blocks may arrive at the last moment, so do one more lookup after the deadline.
         elif tracked.asked_s - tracked.arrived_s >= self._options.handover_s:
             why = f"{found} of {wanted} tokens are in the store after {waited_s:.1f} s"
         else:
@@ -388,7 +398,10 @@ class Scheduler:
         return False
 
     def _end_handover(self, tracked: _Tracked, why: str) -> None:
-        """Stops waiting for a prefill engine's blocks. `why` is the failure reason, or empty."""
+        """Stops waiting for a prefill engine's blocks.
+
+        `why` is empty if the blocks arrived. Otherwise it says what went wrong.
+        """
         tracked.state = _State.MATCHING
         self._stats.update(handovers=1, handovers_missed=int(bool(why)))
         if why and self._warnings.due("handover"):
@@ -397,8 +410,8 @@ class Scheduler:
     def _hit_most(self, request: Any) -> int:
         """Returns the longest possible hit for the request's prompt, in tokens.
 
-        The hit excludes the last token, which vLLM must compute. If the draft model needs
-        lookahead, the hit excludes a whole block instead.
+        The hit excludes the last token, which vLLM must compute. With EAGLE, vLLM before 0.35
+        recomputes a whole block, so the hit excludes that block.
         """
         left = self._unit if self._lookahead else 1
         return max(0, int(request.num_prompt_tokens) - left) // self.rules.step * self.rules.step
@@ -408,17 +421,17 @@ class Scheduler:
         return any(group.kind == "state" for _, group in self._link.groups)
 
     def _prompt_hit(self, tracked: _Tracked) -> int:
-        """Returns how many usable prompt tokens the store had at the last match."""
+        """Returns the length in tokens of the prompt's hit in the store, as of the last lookup."""
         if tracked.match is None:
             return 0
         most = self._hit_most(tracked.request)
         return tracked.match.longest(limit=most, lookahead=self._lookahead)
 
     def _namespace(self) -> str:
-        """Returns an id that is equal for all engines that can share blocks with this one.
+        """Returns an id of the namespace and weight version. Engines with equal ids share blocks.
 
-        The id is empty if the engine shares nothing, because it runs its own private node or its
-        weights have changed to an unknown version.
+        Returns "" if this engine cannot share blocks. That happens when it runs a node just for
+        itself, or when its weights have changed to an unknown version.
         """
         store = self._link.store
         if store is None or self._options.private is not None:
@@ -426,12 +439,15 @@ class Scheduler:
         return self.weights.shared_as(store.spec.namespace_id)
 
     def _other_namespaces(self) -> list[str]:
-        """Returns the namespace ids of the other pipeline layouts whose KV this engine loads."""
+        """Returns the ids of the other namespaces from which this engine loads KV.
+
+        They belong to engines that divide the same model into different pipeline stages.
+        """
         names = (self.weights.shared_as(store.spec.namespace_id) for store in self._link.others)
         return [name for name in names if name]
 
     def allocated(self, request: Any, tables: tuple[list[int], ...], num_tokens: int) -> Move:
-        """Queues the load of the tokens that `matched` offered, now that vLLM has their pages."""
+        """Queues the load of a request's hit, now that vLLM has allocated pages for it."""
         tracked = self._tracked[request.request_id]
         assert tracked.match is not None
         tracked.loaded, tracked.loaded_at = tracked.local + num_tokens, request.num_preemptions
@@ -469,7 +485,7 @@ class Scheduler:
         The request's saves continue, because the workers wait for them before a page is reused.
         """
         tracked = self._tracked.pop(request.request_id, None)
-        # Skip the final save if there is another connector, which could overwrite the pages.
+        # In a MultiConnector, skip the request's last save: another connector may reuse its pages.
         if tracked is not None and self.alone and (rest := self._unsaved_end(tracked)):
             self._ended.append((tracked, tables, rest))
         elif tracked is not None and tracked.adapter is not None:
@@ -493,10 +509,10 @@ class Scheduler:
         )
 
     def _unsaved_end(self, tracked: _Tracked) -> int:
-        """Returns the token position up to which a finished request must still be saved, or 0.
+        """Returns the token position at which a finished request's last save must end, or 0.
 
-        Two things may be unsaved: the last recurrent state, and a last block whose tokens were
-        sampled too late to be hashed.
+        The final recurrent state may still need saving. So may the last block: when that block was
+        scheduled, its last token may not have been sampled yet, so the block had no key.
         """
         if not (self._writes and internals.keeps_answers() and tracked.state is _State.RUNNING):
             return 0
@@ -509,7 +525,10 @@ class Scheduler:
         return end if unsaved and end >= request.num_prompt_tokens else 0
 
     def _trouble(self, tracked: _Tracked) -> str:
-        """Returns why a decode engine should not wait for this prompt's blocks, or ""."""
+        """Returns the reason why this prompt's blocks may never reach the decode engine.
+
+        Returns "" if no problem is known.
+        """
         if self._options.private:
             return 'it has a private node; give both engines the same "address"'
         if not self._namespace():
@@ -521,13 +540,16 @@ class Scheduler:
         if tracked.match is not None and self._prompt_hit(tracked) >= self._hit_most(
             tracked.request
         ):
-            return ""  # The store already had the prompt's blocks.
+            return ""  # The store already has the prompt's blocks, so no save is needed.
         if not self._writes:
             return 'its "kv_role" lets it save nothing'
         return "its last save has failed" if self._save_failed else ""
 
     def take_stats(self) -> Stats | None:
-        """Returns the counters since the last call, and the info metric's labels if changed."""
+        """Returns and resets the scheduler's counters.
+
+        The result also carries the labels of the vllm:kvstore_info metric whenever they change.
+        """
         data: dict[str, Any] = dict(self._stats)
         self._stats.clear()
         if not self._introduced and self._link.store is not None:
@@ -586,7 +608,7 @@ class Scheduler:
         for tracked, tables, end in ended:
             if tracked.keys is not None and tracked.has_keys and not tracked.outdated:
                 self._plan_rest(plan, tracked, tables, end)
-            # Releasing the adapter is safe, since workers keep its digest until the next step.
+            # Workers keep a released adapter's hash until the next step, so this save still works.
             if tracked.adapter is not None:
                 self._adapters.end(tracked.adapter)
         plan.hands_over = self._hands_over
@@ -596,7 +618,7 @@ class Scheduler:
         """Records that this step computes the request, starting at the token `first`."""
         if tracked.adapter is not None:
             self._adapters.computes(tracked.adapter)
-        # vLLM may have found more cached tokens since the lookup, so check again for stale KV.
+        # vLLM may have found a hit of its own since the lookup. That KV may come from old weights.
         starts = tracked.state is _State.STARTING
         if starts and first > tracked.loaded and self._distrusts_hits(tracked):
             tracked.outdated = True
@@ -620,9 +642,10 @@ class Scheduler:
             store._native.count_prompts(cached - loaded, loaded, tokens - cached)
 
     def _distrust_base_requests(self, names: Iterable[str]) -> None:
-        """Prevents saves for the requests without LoRA in a step that also runs LoRA requests.
+        """Works around a bug in vLLM's CPU kernels, for batches that contain a LoRA request.
 
-        vLLM's CPU kernels wrongly apply an adapter to such requests.
+        The kernels may also apply the adapter to the batch's base-model requests. Their KV is then
+        wrong, so this method stops them from saving it.
         """
         for name in names:
             if (tracked := self._tracked.get(name)) is not None and tracked.adapter is None:
@@ -641,7 +664,7 @@ class Scheduler:
         """
         name, unit = tracked.request.request_id, self._unit
         # If vLLM recomputes saved tokens, assume that the store has lost them and save them again.
-        # The `+ 1` ignores a prompt's last token, which vLLM recomputes even after a full hit.
+        # Even a full hit recomputes the last token. The `+ 1` avoids saving its block again.
         start = tracked.saved = min(tracked.saved, (first + 1) // unit * unit)
         offers = state.boundary_state_offloads.get(name, [])
         if tracked.limits.save_end(end) // unit * unit <= start and not offers:
@@ -658,7 +681,7 @@ class Scheduler:
                 continue
             size, pages = group.block_tokens, tables[table]
             snapshots = [(page, tokens) for of, page, tokens in offers if of == table]
-            # The store lacks this prefix from vLLM's own cache, so save its recurrent state.
+            # vLLM's cache had a longer hit than the store, so save that hit's recurrent state too.
             if start < first == tracked.local:
                 snapshots.append((pages[first // size - 1], first))
             for page, tokens in snapshots:
@@ -701,8 +724,9 @@ class Scheduler:
         return spans
 
     def _tail_spans(self, tables: Sequence[list[int]], tokens: int) -> list[kvstore.Span]:
-        """Returns the attention blocks to save when a recurrent-state snapshot falls inside a
-        block.
+        """Returns the attention pages to save along with a recurrent state taken in mid-block.
+
+        A later hit that resumes from this state also needs the attention KV of the partial block.
 
         Later steps may append tokens to the last page while it is being saved. That is safe,
         because a hit uses only the tokens before the snapshot, and the checksum is computed from
@@ -721,20 +745,23 @@ class Scheduler:
     def _is_snapshot(self, tracked: _Tracked, tokens: int, keyed: int) -> bool:
         """Returns whether to save the recurrent state at position `tokens`.
 
-        A state is useful only where a later hit can end, and must not include unverified draft
-        tokens. The `keyed` argument is the number of tokens that have block keys.
+        A state is saved only at a position where a later hit can end. It also needs a block key,
+        and only the first `keyed` tokens have been hashed.
         """
         if tokens % self._unit:
             keyed = self._save_end(tracked, len(tracked.tails or ()) * self.rules.step)
         if tokens % self.rules.step or tokens > keyed or tokens == tracked.loaded:
             return False
-        # With speculative decoding, a recurrent state past the prompt may include rejected tokens.
+        # With speculative decoding, skip states after the prompt: they may include rejected tokens.
         return self._speculation is None or tokens < tracked.request.num_prompt_tokens
 
     def _plan_rest(
         self, plan: Plan, tracked: _Tracked, tables: Sequence[list[int]], end: int
     ) -> None:
-        """Saves a finished request's remaining pages up to `end`, if vLLM still caches them."""
+        """Schedules the last save of a finished request, up to token position `end`.
+
+        vLLM has already freed the request's pages, so any page that has left its cache is skipped.
+        """
         if self._save_end(tracked, self._extend_keys(tracked, end)) < end:
             return
         start, tracked.saved = min(tracked.saved, end), end
@@ -775,7 +802,7 @@ class Scheduler:
             keys = hits.with_tail(keys, tracked.tails[tail - 1 : tail], units * self._unit // size)
         node = tracked.handover.node or self._options.node
         ticket = tracked.adapter.ticket if tracked.adapter else 0
-        # Leave the prefill-to-decode transfer to other connectors unless the router picks kvstore.
+        # In a MultiConnector, the router decides whether kvstore carries KV from prefill to decode.
         self._hands_over |= tracked.handover.announces and (self.alone or tracked.handover.directed)
         return Move(tracked.request.request_id, keys, spans, node, ticket, tokens=tokens)
 
@@ -826,7 +853,7 @@ class Scheduler:
         if self.events:
             self.events.on_new_weights()
         for tracked in (*self._tracked.values(), *(each[0] for each in self._ended)):
-            # Dropping the block keys keeps running requests from saving KV of the old weights.
+            # This request's KV comes from the old weights. Drop its keys, so that it saves nothing.
             tracked.keys = tracked.tails = None
             tracked.pending = tracked.match = None
 
@@ -857,7 +884,10 @@ class Scheduler:
     def _key_inputs(
         self, tracked: _Tracked, size: int, first: int
     ) -> tuple[Any, list[bytes | None] | None]:
-        """Returns the tokens and extra keys for blocks of `size` tokens, from block `first` on."""
+        """Returns the data to hash into block keys: the token ids, and extras such as image hashes.
+
+        The data starts at block `first`, and each block has `size` tokens.
+        """
         request = tracked.request
         assert tracked.has_keys
         tokens = request.all_token_ids[first * size : self._request_keys.end(request)]

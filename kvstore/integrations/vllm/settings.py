@@ -16,18 +16,19 @@ from kvstore.integrations.vllm import internals, variables
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Classifies the fields of one vLLM config class, as space-separated lists of names.
+    """Groups the fields of one vLLM config class by how they affect the KV.
 
-    The fields in `inert`, `tested` and `reasoned` change the KV by rounding at most.
+    Each attribute is a space-separated list of field names. Engines can share blocks even if their
+    `inert`, `tested` or `reasoned` fields differ, because those change the KV by rounding at most.
     """
 
     # These settings are either part of the block keys already, or rejected by the connector.
-    # Fields that hold a nested config class are listed here too.
+    # `keyed` also lists fields that hold another config class, such as `cache_config`.
     keyed: str
     inert: str  # No code that computes KV reads these fields.
     # A test verifies that each of these settings leaves the KV unchanged.
     tested: str = ""
-    # These fields cannot be tested on a CPU, so a comment explains why each is harmless.
+    # These fields cannot be tested on a CPU, so comments explain why they leave the KV unchanged.
     reasoned: str = ""
     separating: str = ""  # Non-default values of these fields are hashed into the namespace.
 
@@ -44,7 +45,7 @@ SETTINGS: Final = {
         "scheduler_config",
         reasoned=(
             # These kernel and recurrent-state settings change the KV by rounding at most.
-            # The MoE kernels that do change the KV are in `_QUANTISING_MOE_BACKENDS`.
+            # A few MoE kernels change the KV. `_QUANTISING_MOE_BACKENDS` lists those exceptions.
             "additional_config kernel_config mamba_config "
             # These settings only affect how weights are kept and updated, so the KV is unchanged.
             "device_config engram_config offload_config weight_transfer_config "
@@ -83,8 +84,8 @@ SETTINGS: Final = {
         "prefix_caching_hash_algo simple_cpu_offload_num_blocks skip_page_size_padded "
         "user_specified_block_size user_specified_mamba_block_size",
         tested="enable_prefix_caching prefix_match_unit",
-        # Fast prefill is harmless, because it skips work only in layers that write no KV.
-        # Fast prefill cannot affect EAGLE's KV, because vLLM rejects that combination.
+        # Fast prefill leaves the KV unchanged, because it only skips layers that write no KV.
+        # vLLM refuses to run fast prefill with EAGLE, so the draft model's KV is safe too.
         reasoned="kv_sharing_fast_prefill",
         separating="sliding_window_cache_dtype",
     ),
@@ -92,7 +93,7 @@ SETTINGS: Final = {
         keyed="hisparse_config indexer_kv_dtype",
         inert="",
         reasoned=(
-            # The attention kernel is not hashed here, since blocks.py accounts for its page layout.
+            # The attention kernel may change the page layout, but blocks.py already handles that.
             "backend backend_per_kind flash_attn_version flashinfer_paged_backend "
             "minimax_m3_msa_decode_backend mla_prefill_backend sparse_mla_force_mqa "
             "trtllm_ragged_backend use_trtllm_attention "
@@ -102,9 +103,9 @@ SETTINGS: Final = {
             "indexer_tp_shard_min_rows minimax_m3_indexer_cp sparse_mla_prefill_workspace_factor "
             "sparse_mla_shard_q sparse_mla_shard_q_min_tokens sparse_mla_shard_q_mode "
             "tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph "
-            # These settings change precision only as much as another GPU would, so KV is shared.
+            # These settings affect precision no more than switching to another GPU model would.
             "disable_flashinfer_q_quantization indexer_logits_dtype indexer_sparse_logits "
-            # Query quantisation does not prevent sharing KV, since some backends do it anyway.
+            # Engines need not agree on this flag, because some backends quantise queries anyway.
             "use_prefill_query_quantization"
         ),
         separating="use_non_causal",
@@ -131,7 +132,7 @@ SETTINGS: Final = {
         reasoned=(
             # These settings only pick how and where the encoder runs, so the KV can be shared.
             "mm_device_do_normalize mm_encoder_attn_backend mm_encoder_tp_mode "
-            # This flag is harmless, because an encoder-only engine has no KV.
+            # An encoder-only engine has no KV, so this flag cannot affect stored blocks.
             "mm_encoder_only"
         ),
     ),

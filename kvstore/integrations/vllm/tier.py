@@ -50,7 +50,7 @@ class _Tracked:
 
     request: Any
     lookups: Lookups
-    outdated: bool  # If true, the request's pages may hold KV from other weights.
+    outdated: bool  # If true, the request's pages may hold KV from before a weight update.
 
 
 class KvstoreTier(_Base):
@@ -91,13 +91,13 @@ class KvstoreTier(_Base):
                 config, caches, offloading.config, self._options, self.block_size_bytes
             )
             self._block_pool, self.model_config = block_pool, config.model_config
-            # Call this check once now, so that an incompatible vLLM fails at startup.
+            # This call uses vLLM's internals. Try it now, so an incompatible vLLM fails at startup.
             self._caches_are_empty()
             watch_engine(self)
             capacities = self._capacities()
         store = self._options.connection.connect(spec)
         self._described = self._options.connection.describe(spec, facts)
-        # A hit needs all KV groups, so use LRU: adaptive eviction would evict them separately.
+        # A hit needs every KV group. Use LRU, as the adaptive policy might evict just one of them.
         if len(offloading.groups) > 1:
             store._native.evict_by_lru()
         rows = np.asarray(offloading.rows).view(np.uint8)
@@ -106,7 +106,10 @@ class KvstoreTier(_Base):
         self._warnings.compare(capacities)
 
     def _capacities(self) -> Capacities:
-        """Returns the capacities of the store and of the larger of vLLM's GPU and CPU caches."""
+        """Returns the sizes of the store and of vLLM's own cache, so that they can be compared.
+
+        vLLM has a GPU cache and a CPU cache, and the larger one counts.
+        """
         groups, chunk_bytes = list(self._offloading.groups.values()), self.block_size_bytes
         on_gpu = self._offloading.kv_cache_config.num_blocks * groups[0].tokens_per_block
         return Capacities(
@@ -165,10 +168,10 @@ class KvstoreTier(_Base):
             tracked.outdated = True
 
     def _caches_are_empty(self) -> bool:
-        """Returns whether all of the engine's other KV caches are known to be empty.
+        """Returns whether vLLM's GPU cache and CPU tier are both empty, so no stale KV remains.
 
-        Returns False if other secondary tiers or connectors are configured, because a prefix cache
-        reset does not clear them.
+        Always returns False if the engine has another secondary tier or connector. Those keep their
+        KV when the prefix cache is reset.
         """
         empty = self._offloading.cpu_tier_is_empty(), internals.pool_is_empty(self._block_pool)
         return self.alone and all(empty)
@@ -185,14 +188,14 @@ class KvstoreTier(_Base):
 
     def lookup(self, key: bytes, req_context: Any) -> Any:
         chunks, tracked = self._chunks, self._tracked.get(req_context.req_id)
-        # Report a miss for requests from peer engines, because their weights may be different.
+        # An unknown request comes from another engine, whose weights may differ, so report a miss.
         if tracked is None:
             return _Lookup.MISS
         return _RESULTS[chunks.lookup(tracked.lookups, key)]
 
     def on_schedule_end(self, context: Any) -> None:
         self._chunks.flush()
-        # Look a preempted request up again, because it may have saved chunks since its lookup.
+        # A preempted request may have saved more chunks, so its earlier lookup is out of date.
         for name in context.preempted_req_ids:
             if (tracked := self._tracked.get(name)) is not None:
                 tracked.lookups = Lookups(tracked.lookups.salt)
@@ -213,7 +216,7 @@ class KvstoreTier(_Base):
     def submit_store(self, job_metadata: Any) -> None:
         job, tracked = job_metadata, self._tracked[job_metadata.req_context.req_id]
         if tracked.outdated:
-            # Stop trusting vLLM's CPU tier, because it already holds this request's stale KV.
+            # This request's KV may come from old weights, and vLLM's CPU tier now holds a copy.
             self._distrust_caches()
             self._warnings.say("outdated", self._why_outdated())
         # Skip the save if `max_offload_tokens` is malformed, which vLLM does not check.
@@ -232,10 +235,10 @@ class KvstoreTier(_Base):
         return f"{why} until reset_prefix_cache(reset_connector=True)"
 
     def _chains(self, job: Any, request: Any) -> list[Chain]:
-        """Sorts a save job's chunks into sequences of consecutive chunks, for each KV group.
+        """Splits a save job into sequences of consecutive chunks, separately for each KV group.
 
-        The store needs this order to evict a prompt's last chunks first and to keep the prompt on
-        one node. For full attention, each sequence also names the chunks that precede it.
+        The store must know the chunks' order, so that it can evict the end of a prompt first and
+        keep the prompt on one node.
         """
         by_group: dict[int, dict[int, tuple[bytes, int]]] = defaultdict(dict)
         for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
@@ -274,9 +277,9 @@ class KvstoreTier(_Base):
 def _chains_of(
     group: Any, by_end: dict[int, tuple[bytes, int]], hashes: list[bytes]
 ) -> Iterator[Chain]:
-    """Yields a `Chain` for each run of consecutive chunks in one KV group.
+    """Splits one KV group's chunks wherever there is a gap, and yields a `Chain` for each piece.
 
-    `by_end` maps the token at which a chunk ends to its (key, row).
+    `by_end` maps each chunk's end position in tokens to its key and its index in vLLM's CPU tier.
     """
     size, step = group.tokens_per_chunk, group.hashes_per_chunk
     whole = runs_of(sorted(end // size - 1 for end in by_end if end % size == 0))
@@ -284,6 +287,7 @@ def _chains_of(
     # A partial chunk at the end of a prompt is saved separately from the full chunks.
     runs += [(end // size, [end]) for end in by_end if end % size]
     for first, ends in runs:
+        # With full attention, a chunk is useless without its prefix, so pass the prefix's keys too.
         before = hashes[step - 1 : first * step : step]
         if group.sliding_window_size_in_chunks is not None:
             before = []

@@ -62,9 +62,10 @@ def check_offloadable(vllm_config: Any, kv_cache_config: Any) -> None:
 def spec_of(
     vllm_config: Any, kv_cache_config: Any, offloading: Any, options: TierOptions, row_bytes: int
 ) -> tuple[kvstore.BlockSpec, dict[str, str]]:
-    """Returns the BlockSpec of the chunks, and the settings behind it for `kvstore explain`.
+    """Returns the BlockSpec for storing vLLM's offloaded chunks, and the settings hashed into it.
 
-    `offloading` is vLLM's `OffloadingConfig`. Raises InvalidArgument.
+    `kvstore explain` uses the settings to show why two engines do not share blocks. `offloading` is
+    vLLM's `OffloadingConfig`. May raise InvalidArgument.
     """
     facts = "\n".join(map(str, _layout_facts(vllm_config, kv_cache_config, offloading)))
     weights = with_variables(weights_of(vllm_config, options.weights))
@@ -84,8 +85,9 @@ def spec_of(
 def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> list[object]:
     """Returns everything that may affect a chunk's byte layout.
 
-    The layout depends on the attention backend, which only the workers know. The list therefore
-    holds what determines the backend: vLLM's version, the GPU and the attention options.
+    The layout depends on the attention backend, but only the workers know which backend is in use.
+    So this function returns what vLLM's choice depends on: its version, the GPU and the attention
+    options.
     """
     cache = vllm_config.cache_config
     literal = VLLM_TIER.is_literal(internals.version())
@@ -111,6 +113,6 @@ def _layout_facts(vllm_config: Any, kv_cache_config: Any, offloading: Any) -> li
         *(of_any_replica, vllm_config.parallel_config.cp_kv_cache_interleave_size),
         internals.environment("VLLM_PP_LAYER_PARTITION"),
         media_settings(vllm_config),
-        # Engines with different hash settings cannot share KV, so give them different namespaces.
+        # These settings change vLLM's block hashes, so engines must agree on them to share KV.
         *(cache.prefix_caching_hash_algo, os.environ.get("PYTHONHASHSEED")),
     ]

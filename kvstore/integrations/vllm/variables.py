@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.integrations.releases import variable_names
 
-# These variables need no hashing, because block keys already reflect their effects.
+# These variables affect the KV, but only through settings that block keys already include.
 KEYED: Final = variable_names(
     "VLLM_",
     """
@@ -22,7 +22,7 @@ KEYED: Final = variable_names(
 
 # Engines must agree on these variables to share KV.
 # Expert routing, quantisation, page layout and draft model inputs all change the stored KV.
-# BATCH_INVARIANT is listed because KV from other engines would break its guarantee.
+# BATCH_INVARIANT promises reproducible output. KV computed without it would break that promise.
 SEPARATING: Final = variable_names(
     "VLLM_",
     """
@@ -40,7 +40,7 @@ SEPARATING: Final = variable_names(
 NEUTRAL_VALUES: Final = {"VLLM_XPU_INC_WNA16_BACKEND": ("ark", "w4a16")}
 
 # Build options, paths, addresses, logging, limits and equivalent kernels do not change the KV.
-# NVFP4 dispatch does the same quantisation at a different point, so the KV is unchanged.
+# DEEPEPLL_NVFP4_DISPATCH only moves a quantisation step elsewhere, so the KV stays the same.
 NEUTRAL: Final = variable_names(
     "VLLM_",
     """

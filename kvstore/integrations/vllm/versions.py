@@ -25,7 +25,10 @@ _VERSION_TAG: Final = "kvstore.weight-version.v1"
 
 
 def read_run(options: AdapterOptions) -> str:
-    """Returns the "run" option. Raises InvalidArgument if "fixed_weights" is set as well."""
+    """Returns the "run" option, which names the training run that updates the engine's weights.
+
+    Raises InvalidArgument if "fixed_weights" is set as well.
+    """
     run = options.text("run")
     if run and options.flag("fixed_weights"):
         raise InvalidArgument(
@@ -69,7 +72,11 @@ class WeightVersion:
         self._on_change()
 
     def name(self, version: object, *, encoder_cached: bool) -> None:
-        """Derives the salt from a trainer's weight version. Does nothing unless "run" is set."""
+        """Switches block keys to the weight version that a trainer has just set.
+
+        Engines with the same training run and version then share KV. Does nothing without the "run"
+        option, which names the training run.
+        """
         if not self._run:
             return
         if version in ("", None):

@@ -34,12 +34,12 @@ from kvstore.integrations.vllm.settings import separating_variables
 from kvstore.paged.groups import GroupKeys
 
 _log = init_logger("vllm.kvstore")
-# An idle step waits only briefly for a load, so that new requests are not delayed.
+# A step with nothing to compute waits this long for a load. A longer wait would delay new requests.
 _IDLE_WAIT_S: Final = 0.005
 
 
 def _show_library_log() -> None:
-    """Sends kvstore's log to vLLM's handlers, so that users see when the pool is page-locked."""
+    """Sends kvstore's log to vLLM's handlers, so users see messages about page-locking memory."""
     library = logging.getLogger("kvstore")
     if not library.hasHandlers():
         library.handlers = list(logging.getLogger("vllm").handlers)
@@ -56,7 +56,7 @@ class Worker:
             # Without this call, attention could crash with SIGILL when a cache hit skips prefill.
             torch.cpu._init_amx()
         self._num_pages = kv_cache_config.num_blocks
-        # List the layers now, because vLLM later adds KV-sharing layers that have no KV to save.
+        # List the layers now. vLLM later adds layers that reuse another's KV and need no saving.
         self._layers = layers_by_spec(kv_cache_config)
         self._variables = separating_variables()
         self._groups: list[HeldGroup] = []
@@ -65,22 +65,22 @@ class Worker:
         self._idle = False
         self._queued = QueuedSteps(internals.promised_depth(vllm_config))
         self._store: kvstore.Store | None = None
-        # This connection keeps the node's pool page-locked from startup on.
+        # The node's memory stays page-locked for GPU copies as long as this connection is open.
         self._probe: kvstore.Store | None = None
         # `_pins` holds the page-locking totals that were last reported to the metrics.
         self._pins = (0, 0, 0)
         self._cache: kvstore.GroupCache | None = None
-        # `_others` holds a store client and a cache for each additional pipeline-parallel layout.
-        # `_cache.fence()` and `_cache.drain()` also cover the loads of the caches in `_others`.
+        # `_others` loads KV saved by engines that divide the model into different pipeline stages.
+        # The caches in `_others` need no polling, because `_cache` tracks their loads too.
         self._others: list[tuple[kvstore.Store, kvstore.GroupCache]] = []
         self._report = Report([], [])
         # The loads of these requests have finished, whether or not they succeeded.
         self._loaded: set[str] = set()
         self._failed_loads: set[str] = set()
         self._failed_pages: set[int] = set()
-        # The KV that this step computes for these requests may be wrong, so it is not saved.
+        # These requests skip this step's save, as their KV may be wrong (say, after a failed load).
         self._spoiled: set[str] = set()
-        # Remember any exception from before the step, so `save` does not blame the forward pass.
+        # `_handled` is any exception from before this step. Only a new exception cancels the saves.
         self._handled: BaseException | None = None
         self._stats = Stats()
         self._warnings = Throttle()
@@ -89,11 +89,14 @@ class Worker:
         self.layers = StepLayers()
         self.adapters = WorkerAdapters()
         self._loading: list[Move] = []  # These loads run layer by layer in the current step.
-        # `_saving` maps each layer-wise save to its startup error, or to None if it started.
+        # For each layer-wise save, `_saving` holds None or the error that kept it from starting.
         self._saving: dict[int, Exception | None] | None = None
 
     def register(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        """Records vLLM's KV memory. The store opens later, when the scheduler sends its `Setup`."""
+        """Records vLLM's KV tensors.
+
+        The worker connects to the store later, once the scheduler has sent it the namespace.
+        """
         replicas = functools.cache(internals.head_replicas)
         for table, form, names in self._layers:
             layers = {name: kv_caches[name] for name in names}
@@ -102,10 +105,10 @@ class Worker:
             self._views.append(views)
 
     def pin(self) -> None:
-        """Page-locks the pool of a shared node during startup.
+        """Page-locks the local node's memory during startup, so that the GPU can copy directly.
 
-        A private node is skipped, because it starts later and allocates memory only as blocks
-        arrive.
+        Does nothing if the engine runs a node just for itself. Such a node starts later, and
+        allocates memory only as blocks arrive.
         """
         if self._options.private is None and self._groups:
             _show_library_log()
@@ -154,7 +157,7 @@ class Worker:
         self.layers.name({i: names for i, (_, _, names) in enumerate(self._layers, first)})
 
     def fence(self, pages: list[int] | None) -> None:
-        """Waits until no transfer uses any of `pages`, or for all transfers if it is None."""
+        """Waits for the transfers that use any of `pages`. Pass None to wait for all transfers."""
         if self._cache is not None and pages != []:
             self._cache.fence(pages)
 
@@ -165,7 +168,8 @@ class Worker:
         """
         by_layer = self._loads_by_layer(loads)
         for move in loads:
-            assert self._cache is not None  # The scheduler sends no loads before its `Setup`.
+            # The store is always open by the time the scheduler sends a load.
+            assert self._cache is not None
             ordered = not self._queued.leave_alone(move.pages())
             try:
                 if move.lora_ticket:
@@ -194,7 +198,8 @@ class Worker:
     def _loads_by_layer(self, loads: list[Move]) -> bool:
         """Returns whether the step's loads can run layer by layer.
 
-        They cannot if any block was saved with a different tensor-parallel size or pipeline layout.
+        The worker must have a single KV group. Also, every block must come from an engine with the
+        same tensor-parallel size and pipeline stages.
         """
         if not (self._options.layerwise and self._options.sync and loads and self.layers.hooked):
             return False
@@ -249,7 +254,7 @@ class Worker:
         return None
 
     def save(self, saves: dict[int, Move]) -> None:
-        """Starts the step's saves, or commits those that ran layer by layer.
+        """Starts the step's saves, or finishes them if they already began layer by layer.
 
         Each save is reported to the scheduler exactly once, even if it never started.
         """
@@ -283,7 +288,7 @@ class Worker:
                 self._stats.add("saves_failed", self._end_save(number, stored=False))
 
     def _end_save(self, number: int, *, stored: bool | None) -> bool:
-        """Queues a save's result for the scheduler. Returns False if it was already reported."""
+        """Queues a save's result for the scheduler. Returns False if that was done before."""
         if unreported := number in self._unreported:
             self._unreported.remove(number)
             self._report.saves.append((number, stored))
@@ -347,7 +352,10 @@ class Worker:
         return report if report.workers or report.saves or report.lora else None
 
     def take_stats(self) -> Stats | None:
-        """Returns the counters since the last call, and the page-locking totals if they changed."""
+        """Returns and resets the worker's load and save statistics.
+
+        The result also carries the amount of page-locked memory whenever that amount changes.
+        """
         stats, self._stats = self._stats, Stats()
         if (pins := _core.pin_totals()) != self._pins:
             stage, ranks = get_pp_group().rank_in_group, get_tp_group()
