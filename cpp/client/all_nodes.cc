@@ -9,7 +9,7 @@ namespace {
 
 using Answer = Removal::Answer;
 
-// Up to this many healthy nodes are called sequentially, without starting threads.
+// A call to at most kInTurnMax healthy nodes visits them one by one, without starting threads.
 constexpr size_t kInTurnMax = 2;
 
 void pause_for(Nanos time) { std::this_thread::sleep_for(std::chrono::nanoseconds(time)); }
@@ -117,7 +117,8 @@ uint32_t AllNodes::clear() {
   do {
     NodeSession& master = map_.master();
     const Deadline wait = master.default_wait();
-    // Refresh first, so that an unresponsive master is noticed while there is time to try another.
+    // Send a request with a short timeout first. If the master hangs, this reveals the problem
+    // while there is still time to try another master.
     map_.refresh(wait);
     for (Io io; (io = master.ask(wire::Clear{newest + 1}, &next, wait, true)) != Io::kDone;) {
       const std::string why =
@@ -239,8 +240,8 @@ wire::Located AllNodes::settled_list(KeySpan keys) {
   }
 }
 
-// Asks the master whether an upsert's keys are stored. If all are missing, the client caches that
-// answer, so that the following put need not ask again.
+// Before an upsert overwrites keys, this method asks the master whether they are stored. If all are
+// missing, the client caches that answer, so the upsert's put need not ask again.
 AllNodes::Look AllNodes::look(KeySpan keys) {
   const wire::Located located = settled_list(keys);
   const bool any_held = !located.settled || std::ranges::any_of(located.runs, [](const auto& run) {
@@ -304,6 +305,8 @@ std::vector<bool> AllNodes::disputed(KeySpan keys, std::optional<uint64_t> reach
   for (size_t i = 0; i < members.size(); ++i) {
     if (answers[i].result == Answer::kApplied) answered += members[i]->node.epoch;
   }
+  // The comparison must cover the same nodes that removed the old values, or by default all nodes.
+  // Otherwise a conflicting value could go unseen, so report every key as a conflict.
   if (answered != reached.value_or(all)) return std::vector<bool>(keys.size(), true);
   std::map<size_t, std::vector<uint8_t>> first;
   for (const auto& [client, here] : held) {

@@ -1,5 +1,5 @@
-// AllNodes runs the calls that must reach every node of a cluster. It does the I/O for the state
-// machines in removal.h and upsert.h, over the client's ordinary sessions.
+// AllNodes runs the calls that must reach every node of a cluster: remove, unpin, clear and upsert.
+// removal.h and upsert.h decide what to send, and this class sends it.
 // Threads: all methods are thread-safe. Failed calls throw system_error.
 #pragma once
 
@@ -26,21 +26,20 @@ class AllNodes {
   };
   Look look(KeySpan keys);
   void check() { apply(Removal::Kind::kRemove, KeyOperation::kRemove, {}); }
-  // Raises the upsert counter on all online nodes, so that an offline node can later tell from its
-  // lower counter that it missed upserts. `list` is the expected version of the node list. If that
-  // version is outdated, this method returns false.
+  // Raises a counter on every online node before keys are overwritten. An offline node keeps the
+  // old count, so it can tell later that its values may be stale. Returns false if the node list
+  // has changed since look().
   bool raise_counter(uint64_t list);
-  // Returns for each key whether two nodes may hold different bytes. To be safe, it returns true
-  // for every key if a node does not answer or the set of nodes has changed. The optional `reached`
-  // argument is a hash of the expected set of nodes.
+  // Two clients that overwrite a key at the same time may leave different values on different
+  // nodes. Returns, for each key, whether this may have happened.
   std::vector<bool> disputed(KeySpan keys, std::optional<uint64_t> reached);
 
  private:
   using MemberPtr = ClusterMap::MemberPtr;
   using Call = std::function<Removal::Answer(NodeClient&)>;
   Removed apply(Removal::Kind kind, KeyOperation operation, KeySpan keys);
-  // Applies a block removal, unpin or clear across the cluster. Returns a fingerprint of the set of
-  // nodes that applied it.
+  // Sends a remove, unpin or clear request to every node. Returns a hash of the ids of the nodes
+  // that executed the request.
   uint64_t run(Removal::Kind kind, KeySpan keys, const char* consequence, const Call& call);
   std::vector<Removal::Answer> call_each(const ClusterMap::Members& members, Nanos until,
                                          bool waits_for_suspects, const Call& call);

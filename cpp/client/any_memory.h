@@ -20,8 +20,8 @@ struct DeviceUse {
   std::vector<std::unique_ptr<DeviceEvent>> marks;
 };
 
-// `gpu` is null for host memory. If the GPU fails, the outcome has a `device_error`, and blocks
-// that were already committed stay stored.
+// Stores blocks from GPU memory, or from host memory if `gpu` is null. A GPU failure is reported in
+// the result's `device_error`. Blocks that were committed before the failure stay stored.
 PutOutcome put_blocks(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const DeviceUse* gpu, const CallLimits& limits);
 GetOutcome get_blocks(Transport& transport, KeySpan keys, const Memories& blocks,
@@ -32,7 +32,8 @@ Status write_blocks(Transport& transport, GrantBatch& grants, const Memories& bl
                     const DeviceUse* gpu, ByteRange range, const CallLimits& limits,
                     std::string* device_error);
 
-// Fills host or GPU blocks by calling `fetch`, which works like GetCalls::get() or read().
+// Loads blocks into host or GPU memory. The `fetch` callback does the actual reading, for example
+// with a get.
 GetOutcome fill_blocks(Endpoint& transport, const Memories& blocks, const DeviceUse* gpu,
                        const CallLimits& limits, const Fetch& fetch);
 

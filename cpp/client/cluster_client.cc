@@ -63,9 +63,8 @@ uint64_t ClusterClient::pool_bytes() {
   return most == 0 ? UINT64_MAX : most;
 }
 
-// Merges the watch() results of this host's nodes, skipping nodes that are unreachable or do not
-// support the call. If the set of nodes has changed, it sets the `resync` flag, so that the caller
-// queries all its keys again.
+// Asks each node on this host whether it holds the keys in DRAM or on SSD, and merges the answers.
+// A node that is unreachable or too old for this request counts as empty.
 wire::Watched ClusterClient::watch(Keys keys) {
   constexpr auto kMemory = static_cast<uint8_t>(TierKind::kMemory);
   map_.require_known(map_.match_wait(), "nothing can be watched");
@@ -89,6 +88,8 @@ wire::Watched ClusterClient::watch(Keys keys) {
     }
   }
   if (watched_.exchange(epochs) == epochs) return sum;
+  // A node has appeared or disappeared since the last call, so the caller must query all its keys
+  // again.
   sum.resync = true;
   if (!failure.empty())
     add_notice("warning",
@@ -96,10 +97,11 @@ wire::Watched ClusterClient::watch(Keys keys) {
   return sum;
 }
 
-// Applies the operation, and returns the number of distinct keys affected. If a node does not
-// answer an unpin, the block stays pinned there until this client's session ends.
+// Applies an operation such as remove, pin or unpin, and returns the number of distinct keys
+// affected.
 size_t ClusterClient::apply(KeyOperation operation, Keys keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
+  // If a node does not answer the unpin, its blocks may stay pinned until this client disconnects.
   if (operation == KeyOperation::kUnpinOwn) return pins_.end(keys, false).count;
   if (operation == KeyOperation::kUnpin) {
     const SessionPins::Unpinned own = pins_.end(keys, false);
@@ -127,7 +129,7 @@ size_t ClusterClient::apply_at_holders(KeyOperation operation, Keys keys, PinLim
     size_t most = 0;
     map_.await_any(holders, wait);
     std::vector<SessionPins::Pinned> pinned;
-    // An unresponsive node is an error only if no other holder of the blocks answers.
+    // Do not throw a node's error at once. The call still succeeds if another replica answers.
     std::exception_ptr failure;
     bool has_answer = false;
     for (const MemberPtr& member : holders) {
@@ -168,8 +170,8 @@ size_t ClusterClient::replicate(Keys keys, const std::string& node, const CallLi
   map_.require_known(map_.wait_of(limits), "nothing was replicated");
   const unsigned wanted = master.options().replicas;
   const wire::Replicate message{{keys.begin(), keys.end()}, node, static_cast<uint8_t>(wanted)};
-  // Give the requests a minimum timeout, so that they are sent even if the caller's deadline is
-  // near.
+  // Replication should start even if the caller has no time to wait for it. So always allow enough
+  // time to send the request to the master.
   const Nanos asked_by =
       std::max(limits.waits ? limits.deadline : 0, monotonic_now() + master.options().locate);
   if (node.empty() && wanted > 1) writer_.touch_held(keys, {asked_by, limits.cancelled});

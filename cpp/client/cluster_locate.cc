@@ -36,14 +36,14 @@ size_t ClusterMap::num_blocks(const std::vector<Run>& runs) {
   return blocks;
 }
 
-// Returns the deadline for a lookup on the master. The deadline normally leaves time to ask the
-// nodes directly if the master does not answer. Returns nullopt if the master is down or too slow
-// for this call.
+// Decides how long a lookup waits for the master. Some time is normally kept in reserve, so that
+// the client can still ask the nodes directly. Returns nullopt if the master is down or too slow to
+// be worth asking.
 std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   const Nanos now = monotonic_now(), left = wait.deadline - now, usual = round_trip_.load();
+  // A prefix match blocks the engine's scheduler, so it must not wait for an unresponsive master.
   const bool silent = master_->late() || master_->silent();
-  // If the client knows no nodes, only the master can answer, so give it the whole timeout. A
-  // prefix match does not wait for an unresponsive master, because it would block the scheduler.
+  // If the client knows no nodes, only the master can answer, so give it the whole timeout.
   if (size() == 0 && (!silent || left > master_->options().locate)) return wait;
   if (!master_->answers() || usual >= left) return std::nullopt;
   Deadline turn = wait;
@@ -51,15 +51,16 @@ std::optional<Deadline> ClusterMap::turn_within(const Deadline& wait) const {
   return turn;
 }
 
-// If the client had to ask the nodes directly, it confirms any miss with the master. The client
-// asks only some of the nodes, so it may have overlooked a stored block.
 std::vector<ClusterMap::Run> ClusterMap::locate_all(std::span<const BlockKey> keys,
                                                     const Deadline& wait) {
   Answer answer = locate_by(keys, false, wait, {}, turn_within(wait));
   if (!answer.by_nodes || !(master_->late() || master_->answers()) ||
       std::ranges::none_of(answer.runs, [](const Run& run) { return run.holders.empty(); }))
     return std::move(answer.runs);
-  Deadline half = wait;  // Half of the remaining time is left for reading the blocks.
+  // The master timed out, and asking the nodes directly did not find every block. The client may
+  // have skipped some nodes, so ask the master again. Keep half of the remaining time for reading
+  // the blocks.
+  Deadline half = wait;
   half.deadline -= (wait.deadline - monotonic_now()) / 2;
   return locate_by(keys, false, wait, {}, half).runs;
 }
@@ -93,13 +94,13 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
                                          const std::optional<Deadline>& first_turn) {
   std::optional<wire::Located> located = ask_in_turn(question_of(keys, run, counted), first_turn);
   Answer answer{.runs = {}, .counted_hits = located ? located->hits : 0};
-  // Allow a minimum time for connecting to nodes. The caller's timeout may already be used up, for
-  // example by slowly unmapping a dead node's memory.
+  // Always allow some time to connect to the nodes, even after the caller's deadline. Slow cleanup,
+  // such as unmapping a dead node's shared memory, may have used up the timeout.
   const Nanos until = std::max(wait.deadline, match_wait().deadline);
   const Members others = located && located->settled ? unheard(until) : Members{};
   if (!others.empty() && run)
-    // The master's index is still incomplete, so its first miss may not be a real miss. Repeat the
-    // lookup for all keys, to locate the later blocks too.
+    // The master stopped at the first block that it does not know. That block may be on a node that
+    // has not reconnected since the failover. Ask again to locate the later blocks too.
     located = ask_in_turn(question_of(keys, false, {}), turn_within(wait));
   answer.by_nodes = !located;
   if (!located || !located->settled) {
@@ -115,8 +116,8 @@ ClusterMap::Answer ClusterMap::locate_by(std::span<const BlockKey> keys, bool ru
   return answer;
 }
 
-// If the match relies on a node that this client cannot reach, the master is asked to match again
-// without that node's blocks.
+// The master may match blocks on a node that this client cannot reach. The client then repeats the
+// request, and tells the master to ignore that node.
 std::optional<ClusterMap::Grouped> ClusterMap::locate_groups(const wire::MatchGroups& question,
                                                              uint16_t rank,
                                                              std::span<const BlockKey> prefix) {
@@ -207,27 +208,28 @@ std::optional<wire::Located> ClusterMap::ask_in_turn(wire::Locate message,
 std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const Deadline& wait) {
   const Nanos load_ttl = std::clamp(static_cast<Nanos>(size()) * kMillisecond,
                                     timing.cluster.load_ttl_min, timing.cluster.load_ttl_max / 2);
-  // A membership request needs the nodes' disk ids. Masters older than wire version 4 send those
-  // only with the full node list, so force a full list by sending map_version 0.
+  // Before removing blocks, the client must know which nodes have an SSD. A master older than wire
+  // version 4 reports this only in the full node list. Sending map_version 0 requests that list.
   message.map_version =
       message.wants_membership && master_->wire_version() < 4 ? 0 : map_version_.load();
   message.wants_states = monotonic_now() - loads_at_.load() > load_ttl;
   if (message.wants_states) message.slow = avoided();
   message.block_tokens = master_->block_tokens.load();
   wire::Located located;
-  // Node numbers differ between masters, so a reply from a previous master is discarded.
+  // The reply refers to nodes by number, and each master numbers them differently. So discard the
+  // reply if the client has switched masters in the meantime.
   uint64_t answered_by = 0;
   Nanos took = 0;
   if (master_->ask(message, &located, wait, true, &answered_by, &took) != Io::kDone ||
       answered_by != master_->incarnation())
     return std::nullopt;
   update_members(located, message.map_version);
-  // Set settled_ only after updating the node list. Otherwise another thread could conclude that
-  // the cluster has no nodes.
+  // settled_ tells other threads that the node list is complete, so set it after filling the list.
+  // Otherwise a thread could see an empty list and conclude that the cluster has no nodes.
   settled_.store(located.settled);
   has_map_.store(true);
-  // Even a busy master answers an empty request quickly. Put a lower bound on such a sample, so
-  // that the latency of real lookups is not underestimated.
+  // Even a busy master quickly answers a request without keys. Real lookups take longer, so limit
+  // how far such a reply can lower the latency estimate.
   const Nanos least = message.keys.empty() ? std::min(round_trip_.load(), least_turn()) : 0;
   round_trip_.store(std::max(took, least));
   if (located.behind && monotonic_now() > stays_until_.load()) {
@@ -237,7 +239,8 @@ std::optional<wire::Located> ClusterMap::ask_master(wire::Locate message, const 
   return located;
 }
 
-// Asks the nodes directly which keys they hold, and adds the block locations given in `known`.
+// Locates blocks by asking the nodes directly. The result also includes the locations that the
+// master has already reported (`known`).
 std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> keys, bool run,
                                                    Nanos until, Members asked,
                                                    const std::vector<Run>& known) {
@@ -254,7 +257,7 @@ std::vector<ClusterMap::Run> ClusterMap::ask_nodes(std::span<const BlockKey> key
       for (size_t i = 0; i < held.size(); ++i) {
         if (held[i]) holders[i].push_back(member);
       }
-    } catch (const std::system_error&) {  // A node that does not answer holds nothing usable.
+    } catch (const std::system_error&) {  // The blocks of an unreachable node count as missing.
       continue;
     }
   }
@@ -361,8 +364,8 @@ void ClusterMap::assign_readers(std::span<const BlockKey> keys, std::vector<Run>
     size_t most = std::min({kReadersMax, run.holders.size(), run.blocks / kReaderBlocksMin});
     if (const auto client = most > 1 ? client_of(*first, 0) : nullptr)
       most = client->session().shares_memory() ? 1 : most;
-    // Read from a single node if any of the nodes uses wire version 1. In that version, a lease
-    // that spans several nodes cannot be passed to another process.
+    // Splitting a read also splits its lease among the nodes. With wire version 1, a split lease
+    // cannot be passed to another process. So read from one node if any replica uses that version.
     const auto shares = [](const MemberPtr& member) { return member->load().known; };
     while (run.readers.size() < most && std::ranges::all_of(run.holders, shares)) {
       MemberPtr next = choose(run, run.readers, nullptr);

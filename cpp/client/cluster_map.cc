@@ -42,7 +42,7 @@ void ClusterMap::fan_out(size_t count, const std::function<void(size_t)>& work) 
   try {
     threads.emplace(static_cast<unsigned>(std::clamp<size_t>(count, 1, kFanOutMax)));
   } catch (const std::system_error&) {
-    threads.emplace(1);  // The system has no threads left, so the caller works alone.
+    threads.emplace(1);  // No thread could be started, so the calling thread does all the work.
   }
   threads->run(count, false, work);
 }
@@ -101,8 +101,6 @@ std::string ClusterMap::why_unknown() const {
               : master_->last_error());
 }
 
-// The client may not know whether a node keeps its blocks across restarts, if a master older than
-// wire version 4 has not answered. To be safe, assume that the node keeps them.
 MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_records,
                                    Members* members) const {
   const std::lock_guard lock(mutex_);
@@ -119,11 +117,13 @@ MemberList ClusterMap::member_list(const std::optional<wire::Located>& member_re
     list.member_records = member_records->member_records;
     list.complete_in = member_records->complete_in;
     list.forgotten = member_records->forgotten;
-    // Another thread may have updated the node list since this reply arrived. If so, mark the
-    // result as incomplete, which makes the caller retry.
+    // Another thread may have replaced the node list since the master sent this reply. If so, mark
+    // the result as incomplete, which makes the caller retry.
     if (member_records->map_version != map_version_.load())
       list.complete_in = std::max<Nanos>(list.complete_in, 1);
   }
+  // The caller needs to know which nodes keep their blocks across a restart. A list cached from an
+  // old master (before wire version 4) may not show this, so assume that all its nodes do.
   for (const MemberPtr& member : members_) {
     list.nodes.push_back({member->node.epoch, shown(member->node.address),
                           member->keeps.load() || (!list.fresh && !list.defers),
@@ -220,8 +220,9 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   }
   unheard_.clear();
   for (const MemberPtr& member : members_) {
-    // After a master failover, some nodes may not have reconnected yet, so keep nodes that the new
-    // master does not list. That is unnecessary if the master has a persisted, complete list.
+    // After a failover, the new master may omit nodes that have not reconnected yet, so keep them.
+    // The exception is a master that loaded its node list from storage, because that list is
+    // complete.
     if (member->listed_by == master || located.durable ||
         std::ranges::count(fresh, member->node.epoch, epoch_of) > 0)
       continue;
@@ -238,8 +239,8 @@ ClusterMap::Members ClusterMap::replace_members(const wire::Located& located,
   return fresh;
 }
 
-// Returns the existing Member if it still describes this node. Otherwise creates a new one, which
-// reuses the open connection if possible.
+// Returns the Member object for a node that the master has listed. If the node's details have
+// changed, it gets a new object, which reuses the open connection where possible.
 // REQUIRES: mutex_ is held.
 ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
                                              const wire::Route& route) const {
@@ -259,8 +260,8 @@ ClusterMap::MemberPtr ClusterMap::member_for(const wire::ClusterNode& node,
   return member;
 }
 
-// Returns the nodes that have not yet reconnected after a master failover. They are dropped from
-// the node list after a timeout, or once none of them answers.
+// Returns the nodes that have not yet reconnected after a master failover. The client forgets these
+// nodes after a timeout, or as soon as all of them are unreachable.
 ClusterMap::Members ClusterMap::unheard(Nanos until) {
   std::unique_lock lock(mutex_);
   if (unheard_.empty()) return {};
@@ -274,7 +275,8 @@ ClusterMap::Members ClusterMap::unheard(Nanos until) {
   if (doubts && std::ranges::any_of(members, is_alive)) return members;
   lock.lock();
   for (const MemberPtr& member : std::exchange(unheard_, {})) std::erase(members_, member);
-  // Unlock first, because destroying `members` closes the sessions with the dropped nodes.
+  // The destructor of `members` closes the connections to the dropped nodes. Do not hold the lock
+  // during that I/O.
   lock.unlock();
   return {};
 }
@@ -348,12 +350,14 @@ bool ClusterMap::is_late(Member& member) {
 
 // ---- how fast members are ----------------------------------------------------------------------
 
-// Returns the median time that other nodes take to transfer `bytes`, as a baseline for this node.
-// Slow nodes are left out. So are shared-memory nodes if this node is reached over the network.
+// Returns the median time that the other nodes take to transfer `bytes`. The caller uses this
+// baseline to decide whether one node is slow.
 Nanos ClusterMap::usual_elsewhere(const Member& member, Direction direction, uint64_t bytes) const {
   std::vector<Nanos> times;
   for (const MemberPtr& other : members()) {
     const Speed& speed = (*other).*direction;
+    // Keep the speed comparison fair: skip slow nodes, and never measure a network transfer against
+    // a shared-memory copy.
     if (other.get() == &member || speed.slow() || (other->mapped && !member.mapped)) continue;
     if (const Nanos usual = speed.usual(bytes)) times.push_back(usual);
   }

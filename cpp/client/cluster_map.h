@@ -67,9 +67,9 @@ class ClusterMap {
     ~Busy() { member.busy.fetch_sub(1); }
     Member& member;
   };
-  // timed() measures a node's speed by running the `call` callback, which transfers about `bytes`
-  // bytes. The callback returns the actual byte count, or 0 to discard the measurement.
   using Direction = Speed Member::*;
+  // Runs a transfer of about `bytes` bytes, and records how fast the node was. The `call` callback
+  // does the transfer. It returns the actual byte count, or 0 to discard the measurement.
   void timed(Member& member, NodeClient& client, Direction direction, uint64_t bytes,
              const std::function<uint64_t()>& call);
   using MemberPtr = std::shared_ptr<Member>;
@@ -78,9 +78,10 @@ class ClusterMap {
   struct Run {
     size_t blocks = 0;
     Members holders;
-    Members on_disk;    // These nodes have the blocks only on SSD.
-    Members readers{};  // Each of these nodes serves an equal share of the read.
-    Members late{};     // `late` lists nodes that may hold the blocks but have just timed out.
+    Members on_disk;  // These nodes have the blocks only on SSD.
+    // `readers` lists the nodes chosen to serve these blocks. Each serves an equal share.
+    Members readers{};
+    Members late{};  // `late` lists nodes that may hold the blocks but have just timed out.
 
     size_t blocks_per_reader() const {
       return (blocks - 1) / std::max<size_t>(1, readers.size()) + 1;
@@ -100,42 +101,45 @@ class ClusterMap {
   // ---- members
   NodeSession& master() const { return *master_; }
   Members members() const;
-  // Returns null if no node has this number, and for kUnknown and kNobody.
+  // Returns the node with this number, or null if there is none.
   MemberPtr member(uint32_t number) const;
   size_t size() const;
   // Returns whether the master and all nodes support this wire version.
   bool all_speak(uint16_t version) const;
   bool is_local(const Member& member) const { return member.host == host_; }
-  // match_wait() returns the deadline for a prefix match. wait_of() derives one from `limits`.
+  // Returns the deadline for a prefix match that starts now.
   Deadline match_wait() const { return master_->default_wait(master_->options().locate); }
   Deadline wait_of(const CallLimits& limits) const;
   void refresh(const Deadline& wait) { locate({}, true, wait); }
-  // Fetches the current node list from the master. There is no other source to fall back on, so the
-  // request may use the whole timeout.
+  // Fetches the current node list. Only the master can supply it, so the request may use the
+  // caller's whole timeout.
   std::optional<wire::Located> fetch_membership(std::span<const BlockKey> keys,
                                                 const Deadline& wait) {
     wire::Locate message = question_of(keys, false, {});
     message.wants_membership = true;
     return ask_master(std::move(message), wait);
   }
-  // Returns a snapshot of the membership, and stores the same nodes in `members`. `member_records`
-  // is the master's reply to fetch_membership(), if there was one.
+  // Describes the nodes that a remove, unpin or clear request must reach. It also returns pointers
+  // to those nodes in `members`. Pass the result of fetch_membership() as the first argument.
   MemberList member_list(const std::optional<wire::Located>& member_records,
                          Members* members) const;
   bool has_map() const { return has_map_.load(); }  // Returns whether a master has ever answered.
-  // Returns whether the node list is usable. An empty list from a newly started master is not,
-  // because nodes may still be joining.
+  // Returns whether the client knows the cluster's nodes. An empty list from a newly started master
+  // does not count, because nodes may still be joining.
   bool known() const { return settled() || size() > 0; }
   bool await_known(const Deadline& wait);
   // Waits until the node list is known, and throws system_error if that fails.
   void require_known(const Deadline& wait, const char* consequence);
-  std::string why_unknown() const;  // REQUIRES: known() is false.
+  // Returns an error message that explains why the client has no node list yet.
+  // REQUIRES: known() is false.
+  std::string why_unknown() const;
   // Waits until one of the given nodes answers, all are considered down, or the deadline passes.
   void await_any(std::span<const MemberPtr> members, const Deadline& wait);
   // Asks the master how full each node is. The request is skipped if a reply from the last second
   // already shows a node with room for `bytes`.
   void refresh_loads(const Deadline& wait, uint64_t bytes = 0);
-  // Returns whether the master's index is complete, that is, all nodes have reported.
+  // Returns whether the master's index is complete, that is, all responsive nodes have reported
+  // their blocks.
   bool settled() const { return settled_.load(); }
   // Returns the node's client, or null if the node does not answer. No new connection is started
   // after the given deadline.
@@ -143,37 +147,39 @@ class ClusterMap {
   static std::string last_error(Member& member);  // Returns why the node does not answer, if known.
   static bool is_dead(Member& member);
   static bool is_late(Member& member);
-  // Calls work(i) for each i below `count` on up to 16 threads, so that the timeouts of frozen
-  // nodes overlap.
+  // Calls work(i) for each i below `count`, on up to 16 threads. If several nodes hang, the caller
+  // then waits for them in parallel instead of one after another.
   static void fan_out(size_t count, const std::function<void(size_t)>& work);
 
   // ---- where blocks are, and where they go
   struct Match {
     size_t hits_max = 0;
-    // These are the keys of the prompt's earlier blocks, before the requested ones.
+    // `prefix` holds the prompt's leading keys, which the lookup skips. They are sent anyway, so
+    // that the master's eviction policy sees the whole prompt.
     std::span<const BlockKey> prefix;
   };
+  // A lookup that carries a Counted value is a prefix match. The master includes such lookups in
+  // its hit statistics, and shows them to the eviction policy.
   using Counted = std::optional<Match>;
   // Finds the nodes that hold each key. If the `run` flag is set, the search stops at the first
-  // missing block. Pass `counted` for a prefix match, so that the master records it for hit
-  // statistics and adaptive eviction.
+  // missing block.
   std::vector<Run> locate(std::span<const BlockKey> keys, bool run, const Deadline& wait,
                           Counted counted = {});
   // Returns true only if the master is certain that no node holds the block. It contacts only the
   // master, so it is safe to call while a request to a node is in flight.
   bool is_new(const BlockKey& key, const Deadline& wait);
   struct Grouped {
-    // `runs` says which nodes hold the first KV group's blocks for the requested rank. It stays
-    // empty if the match is excluded from the hit statistics.
+    // `runs` says which nodes hold the matched blocks, for one TP rank and the first KV cache
+    // group. The master sends these locations only if the request sets the `counted` flag.
     std::vector<Run> runs;
     std::vector<wire::Writers> writers;
   };
-  // Matches all KV groups in one request to the master. Returns nullopt if the caller must fall
-  // back to per-key lookups.
+  // Finds a prompt's stored blocks for all KV cache groups and TP ranks in one request. Returns
+  // nullopt if the master cannot answer that request. The caller must then use ordinary lookups.
   std::optional<Grouped> locate_groups(const wire::MatchGroups& question, uint16_t rank,
                                        std::span<const BlockKey> prefix);
-  // Locates every key. If the master is slow, the nodes are asked directly. If blocks are still
-  // missing then, the master is asked again with a longer timeout.
+  // Finds the nodes that hold each key. Unlike locate(), it gives a slow master a second chance
+  // before it reports a block as missing.
   std::vector<Run> locate_all(std::span<const BlockKey> keys, const Deadline& wait);
   // Returns whether a block was recently found only on nodes that this client cannot reach.
   bool is_cut_off() const { return monotonic_now() < cut_off_until_.load(); }
@@ -211,7 +217,8 @@ class ClusterMap {
   std::optional<Deadline> turn_within(const Deadline& wait) const;
   struct Answer {
     std::vector<Run> runs;
-    bool by_nodes = false;  // If set, the master did not answer and the nodes were asked.
+    // by_nodes is true if the master did not answer, so the block locations came from the nodes.
+    bool by_nodes = false;
     // counted_hits is the number of hits that the master recorded for this lookup.
     size_t counted_hits = 0;
   };
@@ -237,26 +244,28 @@ class ClusterMap {
   std::atomic<bool> fetch_wanted_{false};
   std::atomic<uint64_t> map_version_{0};
   std::atomic<Nanos> loads_at_{0};
-  // After the master reports that all nodes are full, it is not asked for space again until this
-  // time.
+  // When all nodes are full, the client waits until this time before it asks the master about free
+  // space again.
   std::atomic<Nanos> no_room_until_{0};
   std::atomic<Nanos> cut_off_until_{0};
-  // To avoid flapping, the client does not switch to a better-connected master before this time.
+  // The client switches masters when another master can reach more nodes. To avoid flapping, it
+  // does not switch again before this time.
   std::atomic<Nanos> stays_until_{0};
   // Changing the generation invalidates the whole location cache.
   std::atomic<uint64_t> generation_{0};
   mutable std::mutex mutex_;
-  // mutex_ guards the members below, except for the atomic location cache.
+  // mutex_ guards all the fields below except locations_, whose entries are atomic.
   Members members_;
   Members unheard_;  // unheard_ lists the nodes that have not reconnected since a master failover.
   uint64_t master_epoch_ = 0;
-  // These three fields are copied from the master's reply whenever members_ is replaced.
+  // The next three fields arrive from the master with each new node list. wire::Located documents
+  // them.
   uint64_t member_records_ = 0;
   bool any_forgotten_ = false, stores_removals_ = false;
   Nanos doubt_ends_ = 0;
   bool has_maintenance_round_ = false;
-  // A cache entry holds a 40-bit key tag and a 24-bit node number. Colliding keys overwrite each
-  // other.
+  // locations_ is a hash table that caches which node holds each block. An entry has 40 bits that
+  // identify the key, and 24 bits for the node's number. Colliding keys overwrite each other.
   std::vector<std::atomic<uint64_t>> locations_ = std::vector<std::atomic<uint64_t>>(1 << 16);
 };
 

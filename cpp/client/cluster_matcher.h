@@ -19,7 +19,8 @@ class ClusterMatcher {
   wire::Explained explain(Keys keys, uint16_t ranks);
   std::vector<bool> exists(Keys keys);
   std::vector<bool> match_each(Keys keys);
-  // Returns nothing if the master cannot answer for all groups at once.
+  // Runs a prefix match for all of a model's KV cache groups in one request. Returns nullopt if the
+  // master cannot answer that request.
   std::optional<wire::GroupsMatched> match_groups(const wire::MatchGroups& question);
 
  private:

@@ -9,17 +9,18 @@
 namespace kvstore {
 namespace {
 
-// Smaller reads are not worth extra threads.
+// A read of at least kParallelBytes contacts its nodes in parallel. Smaller reads are not worth the
+// extra threads.
 constexpr uint64_t kParallelBytes = uint64_t{1} << 20;
-// A ticket is an id that lets another process use a lease. A lease that spans several nodes needs
-// several tickets, so they are numbered. Bits 0-15 hold the ticket's index, and bits 16-31 hold the
-// last ticket's index.
+// A ticket is an id that lets another process use a lease. A lease on three nodes needs three
+// tickets, numbered 0 to 2. Bits 0-15 of each ticket hold its own number, and bits 16-31 hold the
+// highest number.
 constexpr unsigned kPieceBits = 16;
 constexpr uint64_t kPieceMask = (1U << kPieceBits) - 1;
 
-// Returns the byte count to use for measuring the node's read speed. Returns 0 (no measurement) if
-// the read waited for the engine's GPU work, since that delay is not the node's fault.
+// Returns the byte count from which to compute the node's read speed, or 0 to skip the measurement.
 uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
+  // Do not time a read that waited for the engine's GPU work, because the node would look slow.
   if (gpu_of(into) != nullptr && gpu_of(into)->has_waited()) return 0;
   if (std::ranges::count(outcome.statuses, Status::kTimedOut) > 0) return total_bytes(into);
   return std::accumulate(outcome.bytes.begin(), outcome.bytes.end(), uint64_t{0});
@@ -28,12 +29,13 @@ uint64_t bytes_timed(const GetOutcome& outcome, const Memories& into) {
 // ClusterLeases combines the leases that one lookup has taken on several nodes.
 struct ClusterLeases : LeaseBatch {
   struct Piece {
-    // `member` is null if the leases were handed over by another process.
+    // `member` is the node that holds the blocks. It is null if another process took the leases and
+    // passed them to this one.
     ClusterMap::MemberPtr member;
     std::shared_ptr<NodeClient> client;
     std::shared_ptr<LeaseBatch> leases;
-    size_t first = 0;  // `first` is the index of this piece's first block within the whole lookup.
-    // Views of blocks on another host point into these local copies.
+    size_t first = 0;  // This node's blocks start at index `first` of the lookup's result.
+    // Blocks on another host cannot be read in place, so `fetched` holds local copies of them.
     std::vector<std::vector<uint8_t>> fetched{};
   };
   void add(ClusterMap::MemberPtr member, std::shared_ptr<NodeClient> client,
@@ -43,14 +45,16 @@ struct ClusterLeases : LeaseBatch {
     bytes += leases->bytes;
   }
   std::vector<Piece> pieces;
-  // `keys` is empty if the leases were handed over by another process.
+  // The keys are kept so that a failed read can try another replica. Leases received from another
+  // process come without keys.
   std::vector<BlockKey> keys;
 };
 using LeasePiece = ClusterLeases::Piece;
 
-// An empty batch may not be a ClusterLeases, so do not downcast it. Until the client has connected
-// to the cluster, a plain NodeClient creates the batches.
+// Returns the batch's leases, grouped by node.
 std::span<LeasePiece> pieces_of(LeaseBatch& leases) {
+  // Before the client has connected, lookups return empty batches of a different class. Casting one
+  // of those to ClusterLeases would be invalid.
   if (leases.items.empty()) return {};
   return static_cast<ClusterLeases&>(leases).pieces;
 }
@@ -82,8 +86,10 @@ bool fetch(ClusterReader& cluster, LeaseBatch& leases, LeasePiece& piece, Nanos 
 // The Sources struct says which blocks to read from which node in one attempt of a get.
 struct ClusterReader::Sources {
   std::map<MemberPtr, std::vector<size_t>> by_node;
-  std::vector<size_t> left;  // These blocks are left for the next attempt.
-  bool others = false;       // If set, there may be other nodes to fail over to.
+  std::vector<size_t> left;  // `left` lists the blocks that must wait for the get's next attempt.
+  // `others` is true if another node may hold the blocks too. The read then uses only half of its
+  // timeout, so that there is time to retry on that node.
+  bool others = false;
 };
 
 // A get runs in rounds:
@@ -140,9 +146,9 @@ GetOutcome ClusterReader::get(Keys keys, const Memories& blocks, ByteRange range
 ClusterReader::Sources ClusterReader::sources_from_cache(Keys keys) {
   Sources sources;
   sources.others = map_.size() > 1;
-  // If a block's location is unknown but both its neighbours are on one node, guess that it is
-  // there too. Reading it in a later request is risky, because loading the neighbours from SSD
-  // could evict it.
+  // Fill gaps in the cached locations: if blocks 4 and 6 are on one node, ask that node for block 5
+  // too. A later request for block 5 could come too late, because loading the other two from SSD
+  // may evict it.
   std::vector<uint32_t> numbers(keys.size());
   for (size_t i = 0, known = 0; i < keys.size(); ++i) {
     numbers[i] = map_.cached(keys[i]);
@@ -276,7 +282,7 @@ GetOutcome ClusterReader::read(LeaseBatch& leases, size_t first, const Memories&
   return outcome;
 }
 
-// Retries the failed blocks of a leased read with a get, which can use other replicas.
+// Retries the blocks that read() failed to load. It uses get(), which can try other replicas.
 void ClusterReader::fail_over(Keys keys, const Memories& blocks, const CallLimits& limits,
                               GetOutcome* outcome) {
   std::vector<size_t> lost;
@@ -308,12 +314,13 @@ bool ClusterReader::has_local_node() {
   });
 }
 
-// Blocks on other hosts cannot be mapped, so their views point to a local copy. Copies are made
-// only if this host runs a node, because applications there expect every view to succeed.
+// Lets the caller read the leased blocks in place, through shared memory.
 bool ClusterReader::make_view(LeaseBatch& leases) {
   const Nanos deadline = map_.master().default_wait().deadline;
   return std::ranges::all_of(pieces_of(leases), [&](LeasePiece& piece) {
     if (piece.client->session().shares_memory()) return piece.client->make_view(*piece.leases);
+    // These blocks are not in shared memory. A client with a local node expects in-place reads to
+    // work for every block, so give such a client a private copy.
     return !piece.fetched.empty() || (has_local_node() && fetch(*this, leases, piece, deadline));
   });
 }

@@ -33,9 +33,10 @@ class ClusterReader {
   Sources sources_from_cache(Keys keys);
   Sources sources_from_master(Keys keys, const std::vector<size_t>& items,
                               const std::vector<Members>& failed, const CallLimits& limits);
-  // The next two methods return a node that holds the first key (or null), and how many keys to
-  // request from it.
+  // Looks up the first key in the location cache. Returns that key's node (or null), and the number
+  // of leading keys to request from the node.
   std::pair<MemberPtr, size_t> cached_holder(Keys keys);
+  // Works like cached_holder(), but asks the master and skips the nodes in `failed`.
   std::pair<MemberPtr, size_t> located_holder(Keys keys, const Members& failed);
   void fail_over(Keys keys, const Memories& blocks, const CallLimits& limits, GetOutcome* outcome);
   bool has_local_node();

@@ -10,7 +10,7 @@ namespace kvstore {
 namespace {
 
 // PartOfRequest builds a request for a subset of a put's blocks.
-// REQUIRES: if whole.chain is set, the block indices in `items` are consecutive.
+// REQUIRES: if the put stores a prompt's blocks (whole.chain), the subset has no gaps.
 struct PartOfRequest {
   PartOfRequest(const PutRequest& whole, std::span<const size_t> items) : request(whole) {
     if (items.size() == whole.lengths.size()) return;
@@ -32,8 +32,8 @@ struct PartOfRequest {
   PutRequest request;
 };
 
-// ClusterGrants is the state of a put between reserve() and commit(). All its slots are on one
-// node.
+// ClusterGrants is the state of a put between reserve() and commit(). Such a put reserves all its
+// memory on one node.
 struct ClusterGrants : GrantBatch {
   void take_statuses() {
     for (size_t i = 0; i < granted.size(); ++i) statuses[granted[i]] = at_home->statuses[i];
@@ -41,7 +41,7 @@ struct ClusterGrants : GrantBatch {
   // `home` is the node that granted the slots, or null if all blocks are already stored.
   std::shared_ptr<NodeClient> home;
   std::shared_ptr<GrantBatch> at_home;
-  // Block i of the `at_home` batch is block granted[i] of the whole put.
+  // Only new blocks are sent to the node. `granted` lists their indices within the whole put.
   std::vector<size_t> granted;
 };
 
@@ -97,8 +97,9 @@ PutOutcome ClusterWriter::put(const PutRequest& request, const Memories& blocks,
     };
     PutOutcome outcome = place(optimistic, false, limits, send);
     if (optimistic.is_confirmed()) return outcome;
-    // The put assumed that its blocks were new, but that was wrong. Stop making this assumption for
-    // a while, because each mistake means resending all the keys of a long prompt.
+    // The put guessed that its blocks were new, but the master did not confirm the guess. The put
+    // must now start over, which resends all the keys of a long prompt. So stop guessing for a
+    // while.
     puts_until_guess_.store(kPutsAfterWrongGuess);
   }
   return place(request, false, limits, send);
@@ -121,8 +122,8 @@ bool ClusterWriter::expects_new(const PutRequest& request) {
          std::ranges::all_of(map_.members(), is_large);
 }
 
-// Chooses nodes for the new blocks and sends them there. reserve() sets `in_parts`, which restricts
-// the put to a single node.
+// Chooses nodes for the new blocks and sends them there. `in_parts` is true if the caller reserves,
+// writes and commits in separate calls. Such a put uses only one node.
 PutOutcome ClusterWriter::place(const PutRequest& request, bool in_parts, const CallLimits& limits,
                                 const Send& send) {
   if (!request.node.empty()) warn_of_unknown_node(request.node, limits);
@@ -267,9 +268,9 @@ ClusterWriter::ExistenceCheck ClusterWriter::check_existence(const PutRequest& r
   return existence;
 }
 
-// Asks the master to create the missing replicas right away. Tenants are not allowed to send this
-// request, since it could name another tenant's keys, so their replicas wait for the master's
-// periodic check.
+// Asks the master to create the missing replicas right away. A tenant's client may not send this
+// request, because it could name another tenant's keys. Such a client relies on background
+// replication instead.
 void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
   NodeSession& master = map_.master();
   const auto replicas = static_cast<uint8_t>(master.options().replicas);
@@ -281,8 +282,8 @@ void ClusterWriter::ask_for_replicas(std::vector<BlockKey> keys) {
              master.default_wait(master.options().locate), true);
 }
 
-// Marks the blocks as used, and returns which of them the node really holds, since the master's
-// index may be stale.
+// Marks the blocks as recently used on one node. Returns which of them the node really holds,
+// because the master's index may be stale.
 std::vector<bool> ClusterWriter::touch(const MemberPtr& member, Keys keys,
                                        const CallLimits& limits) {
   const auto client = member == nullptr ? nullptr : map_.client_of(*member);
@@ -351,8 +352,8 @@ std::shared_ptr<GrantBatch> ClusterWriter::reserve(const PutRequest& request,
     grants->home = client.shared_from_this();
     grants->at_home = client.reserve(part, own);
     grants->granted.assign(items.begin(), items.end());
-    // Report success even if this node has no space yet, so that the put waits here instead of
-    // moving to another node.
+    // Treat a full node as a success, so that place() does not move on to another node. The caller
+    // can wait for space on this node with reserve_more().
     PutOutcome here = PutOutcome::all(
         items.size(), grants->at_home->given_up ? Status::kUnavailable : Status::kOk);
     here.parent_held = grants->at_home->parent_held;

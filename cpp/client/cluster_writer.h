@@ -28,7 +28,7 @@ class ClusterWriter {
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise);
-  // Marks the blocks as used on the nodes that hold them, and passes on the desired replica count.
+  // Marks the blocks as recently used, and tells their nodes how many replicas this client wants.
   void touch_held(Keys keys, const CallLimits& limits) {
     check_existence({keys, 0, {}, {}, 0, false}, nullptr, limits);
   }
@@ -39,10 +39,12 @@ class ClusterWriter {
   struct ExistenceCheck {
     std::vector<size_t> fresh;  // `fresh` has the indices of the new blocks, which must be written.
     std::vector<BlockKey> under_replicated_keys;
-    // `replicas` is the lowest replica count among the stored blocks, capped at the desired count.
+    // `replicas` is the lowest replica count among the put's blocks that already exist. It is at
+    // most the configured count.
     uint32_t replicas = 0;
   };
-  // `prefix` is null unless the put appends to a prefix of at least kLongChainBlocks blocks.
+  // If the put extends a long prompt, `prefix` says which nodes hold the prompt's earlier blocks.
+  // It is null for prefixes shorter than kLongChainBlocks.
   ExistenceCheck check_existence(const PutRequest& request, LongPrefix* prefix,
                                  const CallLimits& limits);
   bool expects_new(const PutRequest& request);
@@ -51,8 +53,8 @@ class ClusterWriter {
   std::vector<bool> touch(const MemberPtr& member, Keys keys, const CallLimits& limits);
   Members targets(const PutRequest& request, size_t item, const LongPrefix* prefix,
                   const CallLimits& limits);
-  // place() has the placement logic that put() and reserve() share. Its `send` callback sends some
-  // of the blocks to one node.
+  // A Send callback sends one node its share of a put. The callback from put() writes the blocks,
+  // and the one from reserve() only reserves memory.
   using Send = std::function<PutOutcome(const MemberPtr&, NodeClient&, const PutRequest&,
                                         std::span<const size_t>, const CallLimits&)>;
   PutOutcome place(const PutRequest& request, bool in_parts, const CallLimits& limits,
@@ -73,8 +75,8 @@ class ClusterWriter {
 
   ClusterMap& map_;
   LongPrefixes<ClusterMap> prefixes_{map_};
-  // A put assumes that its blocks are new if the last kPutsBeforeGuess puts had only new blocks.
-  // This is only a heuristic, so races on the counter are harmless.
+  // After kPutsBeforeGuess puts in a row with only new blocks, the next put guesses that its blocks
+  // are new too. This is only a heuristic, so races on the counter are harmless.
   static constexpr uint32_t kPutsBeforeGuess = 4, kPutsAfterWrongGuess = 64;
   std::atomic<uint32_t> puts_until_guess_{kPutsBeforeGuess};
   std::mutex warned_mutex_;

@@ -40,7 +40,7 @@ class ConnectionPool {
     return nullptr;
   }
   void add_idle(std::unique_ptr<Link> link) { idle_.push_back(std::move(link)); }
-  // Removes and returns the idle connections whose path has failed.
+  // Removes and returns the idle connections that use a failed network path.
   Links take_stranded() { return std::exchange(stranded_, {}); }
   void close_idle() {
     idle_.clear();

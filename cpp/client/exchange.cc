@@ -6,14 +6,16 @@ bool Exchange::fail_over() {
   const std::shared_ptr<NetworkPaths> paths = connection_.paths;
   if (!lost_ || paths == nullptr) return false;
   const wire::Sever message = connection_.link->severing();
-  // Keep the failed connections open until the node has been told about the failover.
+  // Keep the failed connections open until the node knows about the failover. If they closed first,
+  // the node could assume that its last reply was lost, and release the leases in that reply.
   std::vector<std::unique_ptr<Link>> lost;
   const uint64_t last_request = connection_.link->said();
   const bool sent = sent_;
   while (std::exchange(lost_, false) && failovers_++ < paths->size()) {
     lost.push_back(session_.give(std::exchange(connection_, {}), false));
     connection_ = session_.take(wait, &io_, true, std::nullopt);
-    // The session has been replaced, so the node has lost this call's state.
+    // The client has reconnected with a new session. The node has forgotten the interrupted
+    // request, so the call must fail.
     if (connection_ && connection_.incarnation != incarnation_) {
       session_.give(std::exchange(connection_, {}), true);
       io_ = Io::kLost;

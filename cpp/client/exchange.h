@@ -1,4 +1,4 @@
-// This file sends one call's requests over a session, with failover between network paths.
+// This file sends requests to one server. If a network path fails, it switches to another.
 #pragma once
 
 #include "client/node_session.h"
@@ -10,8 +10,8 @@ namespace kvstore {
 // Threads: an Exchange belongs to one thread.
 class Exchange {
  public:
-  // Borrows a connection from the session, preferably on the given network path. The `check` flag
-  // first verifies that the connection is still open; callers that retry anyway can turn it off.
+  // Borrows a connection from the session, preferably on the given network path. If `check` is set,
+  // it verifies that the connection is still open. A caller that retries anyway can skip the check.
   Exchange(NodeSession& session, const Deadline& deadline, bool check = true,
            std::optional<size_t> path = std::nullopt)
       : wait(deadline), session_(session), connection_(session.take(wait, &io_, check, path)) {
@@ -42,8 +42,8 @@ class Exchange {
   bool receive_payload(std::span<iovec> pieces) {
     return ok() && step(connection_.link->receive_payload(pieces, wait));
   }
-  // Sends one request and receives its reply, with failover. Unless `repeatable` is set, the node
-  // executes the request at most once.
+  // Sends one request and receives its reply, switching network paths if necessary. Set
+  // `repeatable` if the request is safe to execute twice. Other requests run at most once.
   template <class Message, class Answer, class... Payload>
   bool call(const Message& message, Answer* answer, bool repeatable, Payload... payload) {
     do {
@@ -53,14 +53,15 @@ class Exchange {
     return ok();
   }
 
-  // Replaces a lost connection if the node has several paths. Returns true if the caller can retry.
-  //   1. Request 7 is sent on path A, which stalls.
-  //   2. The client sends Sever on path B, and the node closes the connection on A.
-  //   3. The node replies with the number of the last request that it received in full on A.
-  //   4. If that is 6, the request is safe to resend. If it is 7, was_served() recovers the reply.
+  // Replaces a lost connection with one over another network path. Returns true on success.
+  //   1. Request 7 stalls on connection A.
+  //   2. Over connection B, the client asks the node to close A.
+  //   3. The node reports the last request that it served on A.
+  //   4. If that was request 6, the client can safely resend request 7.
   bool fail_over();
-  // After a failover, recovers the reply to the interrupted request. Returns false if the request
-  // should be resent. Otherwise, check ok() before using `answer`.
+  // After a failover, the node may already have executed the interrupted request. This method
+  // recovers the reply, or returns false if the caller should resend the request. Recovery can
+  // fail, so check ok() before using `answer`.
   template <class Answer>
   bool was_served(Answer* answer, bool repeatable) {
     if (!served_) return false;
@@ -74,7 +75,8 @@ class Exchange {
     if (!repeatable) fail();
     return !repeatable;
   }
-  void moved(Flow flow, uint64_t bytes);  // Updates the path's byte count and measured rate.
+  // Records a finished transfer in the throughput statistics of this connection's network path.
+  void moved(Flow flow, uint64_t bytes);
 
   // Acknowledges the last reply. After a zero-copy send, the node cannot reuse the blocks' memory
   // until this acknowledgement arrives.
@@ -95,7 +97,7 @@ class Exchange {
     return io_;
   }
 
-  Deadline wait;  // This deadline applies to all further steps, and the caller may change it.
+  Deadline wait;  // `wait` is the deadline for every send and receive. The caller may change it.
   // call() runs this callback while the request is in flight, before reading the reply.
   std::function<void()> meanwhile;
 
@@ -109,7 +111,7 @@ class Exchange {
   NodeSession::Connection connection_;
   const uint64_t incarnation_ = connection_.incarnation;
   bool sent_ = false, lost_ = false;
-  // The members below are used only if the node has several network paths.
+  // The fields below are used only if the node has several network paths.
   Nanos began_ = 0;
   size_t failovers_ = 0;
   wire::Severed severed_;
