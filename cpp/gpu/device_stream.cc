@@ -153,8 +153,8 @@ bool DeviceStream::launch(std::span<const BlockSpan> spans, FlatStride flat, Gpu
     std::string full;
     device_table_ = device_.allocate(table_.bytes, &full);
   }
-  // If no GPU memory is left for the copy kernel's input table, the kernel reads the table from
-  // pinned host memory.
+  // The kernel normally reads its list of copies from GPU memory. If the GPU has no room for the
+  // list, the kernel reads it from pinned host memory instead.
   const auto on_host = reinterpret_cast<uintptr_t>(host);
   const uint64_t address = device_table_ == nullptr ? on_host : device_table_->address();
   kernel::Launch argument = table.write(host, address, flow == GpuFlow::kToGpu);

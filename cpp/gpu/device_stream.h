@@ -23,7 +23,7 @@ enum class GpuFlow : uint8_t { kToGpu, kFromGpu };
 
 struct DeviceCopy {
   uintptr_t device;
-  uint8_t* host;  // Despite its name, this may also point to a staging buffer on the GPU.
+  uint8_t* host;  // `host` is usually host memory, but may also be a staging buffer on the GPU.
   uint64_t bytes;
 };
 
@@ -72,8 +72,9 @@ class DeviceStream {
   std::array<PinnedBuffer, 2> halves_;
   PinnedBuffer table_;
   std::unique_ptr<DeviceMemory> device_table_;
-  // When a buffer grows, the old one is kept here, because freeing CUDA memory blocks until the GPU
-  // is idle. Sizes double, so this at most doubles the memory use.
+  // outgrown_ keeps the old buffers that larger ones have replaced. Freeing them would block until
+  // the GPU is idle. Buffer sizes are powers of two, so keeping them at most doubles the memory
+  // use.
   std::vector<void*> outgrown_;
   std::vector<std::unique_ptr<DeviceMemory>> outgrown_tables_;
 };

@@ -34,7 +34,7 @@ constexpr u32 kBytesMax = 1U << 31;  // The kernel handles only blocks smaller t
 // GPUs have no integer division instruction, so Divisor multiplies by a reciprocal that the host
 // has computed.
 struct Divisor {
-  u64 reciprocal;  // The reciprocal is (2^64 - 1) / value.
+  u64 reciprocal;  // `reciprocal` is 1 / value in fixed point, computed as (2^64 - 1) / value.
   u32 value;
   // Returns number / value. REQUIRES: number < kBytesMax.
   KVSTORE_KERNEL_CODE u32 into(u32 number) const {
@@ -48,16 +48,18 @@ struct Divisor {
 // layer.
 struct Shape {
   Divisor piece_bytes;
-  Divisor counts[kDims];  // The innermost dimension comes first, and unused ones have count 1.
+  // `counts` holds the size of each array dimension, innermost first. Unused dimensions have size
+  // 1.
+  Divisor counts[kDims];
   u64 strides[kDims];
-  // The data that this Shape describes starts at this byte offset within the block.
+  // `first_byte` is the offset within the block at which the first of these arrays starts.
   u32 first_byte;
   u32 first_base;
 };
 
 struct Move {
-  u64 origin;  // `origin` is the block's base address in GPU memory.
-  u64 flat;    // This is the address of the block's first byte in the DRAM pool or staging buffer.
+  u64 origin;      // `origin` is the block's base address in GPU memory.
+  u64 flat;        // `flat` is the block's address in the DRAM pool or staging buffer.
   u32 first_byte;  // Bytes [first_byte, end_byte) of the block are copied.
   u32 end_byte;
   u32 first_tile;
@@ -72,8 +74,8 @@ struct Launch {
   u64 moves;  // `moves`, `shapes` and `bases` are addresses of arrays that the GPU can read.
   u64 shapes;
   u64 bases;
-  // In the DRAM pool or staging buffer, the kernel accesses only `flat_width` bytes out of every
-  // `flat_stride` bytes. This lets a tensor-parallel rank read only its own attention heads.
+  // A tensor-parallel rank may need only its own attention heads from a stored block. The kernel
+  // then copies `flat_width` bytes out of every `flat_stride` bytes, and skips the rest.
   Divisor flat_width;
   u64 flat_stride;
   u32 num_moves;
@@ -85,7 +87,9 @@ struct alignas(16) Word16 {
   u64 low, high;
 };
 
-// Returns the address of a block's byte in the engine's KV pages. The `Memory` type must provide
+// Translates an offset within a block (`byte`) to an address in the engine's KV cache.
+//
+// The kernel does all its reads and writes through the `memory` object. Its type must provide
 // table<T>(address, index), load<Word>(address) and store(address, word).
 template <class Memory>
 KVSTORE_KERNEL_CODE u64 strided_address(const Launch& launch, const Move& move, const Shape& shape,
@@ -144,7 +148,8 @@ KVSTORE_KERNEL_CODE void copy_tile(const Launch& launch, const Move& move, const
   copy_words<unsigned char>(sources, targets, count, memory);
 }
 
-// Returns the index of the Move that `tile` belongs to. The binary search starts at index `first`.
+// Each byte range to copy is split into numbered tiles. Returns the index of the range that
+// contains `tile`, searching from index `first`.
 template <class Memory>
 KVSTORE_KERNEL_CODE u32 find_move(const Launch& launch, u32 first, u32 tile, Memory& memory) {
   for (u32 last = launch.num_moves - 1; first < last;) {

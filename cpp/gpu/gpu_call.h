@@ -29,15 +29,17 @@ class GpuCall {
   GpuCall& operator=(const GpuCall&) = delete;
 
   const Device& device() const { return device_; }
-  // Returns the slice size for a put, which checksums one slice while it copies the next from the
-  // GPU. Smaller slices need more driver calls, and larger ones overlap less work.
+  // Returns how many bytes a put copies from the GPU at a time. The CPU checksums one such slice
+  // while the GPU copies the next. Smaller slices would need more driver calls, and larger ones
+  // would leave the CPU and GPU waiting for each other.
   uint64_t save_slice_bytes() const { return std::max(uint64_t{4} << 20, bytes_ / 20); }
 
-  // This callback waits for the inference engine's earlier GPU work, and sets `*waited` if it had
-  // to block. Set the callback before other threads use the GpuCall.
+  // The engine's kernels may still be using the KV cache when a put or get starts. This callback
+  // waits for them to finish, and sets `*waited` if it had to block. Install it before other
+  // threads use the GpuCall.
   using EngineWait = std::function<Status(bool* waited, std::string* error)>;
   void set_engine_wait(EngineWait wait) { engine_wait_ = std::move(wait); }
-  // Waits for the engine's earlier GPU work, and returns whether its KV pages may now be accessed.
+  // Waits for the engine's pending kernels, and returns true if the KV cache is now safe to access.
   // REQUIRES: the GPU's context is current.
   bool await_engine() {
     if (engine_wait_ == nullptr || engine_done_.load()) return true;
@@ -51,10 +53,12 @@ class GpuCall {
     return !failed();
   }
   bool has_waited() const { return waited_.load(); }
-  // Returns why the wait for the engine's GPU work was abandoned, or kOk if it was not.
+  // Returns the error status if waiting for the engine's kernels failed, for example on a timeout.
+  // Otherwise returns kOk.
   Status gave_up() const { return gave_up_.load(); }
 
-  // Records an error, which stops the remaining copies of this put or get. The first error is kept.
+  // Marks this put or get as failed. Only the first error is kept, and an empty string is ignored.
+  // Threads that already have a CUDA stream may continue to copy.
   void fail(const std::string& error) {
     const std::lock_guard lock(mutex_);
     if (error_.empty()) error_ = error;
@@ -87,8 +91,8 @@ class CallStream {
   explicit CallStream(GpuCall& call) : call_(call), current_(call.device()) {
     if (!call.failed()) stream_ = call.device().take_stream(&error_);
     noted(stream_ != nullptr);
-    // Count this transfer as running, which pauses the background pinning of host memory. Queued
-    // transfers are not counted, so that they do not delay pinning.
+    // The background thread that pins host memory pauses while this counter is above zero. Count a
+    // transfer only once it starts, so that queued transfers do not delay the pinning.
     call.device().calls_running().fetch_add(1);
   }
   ~CallStream() {

@@ -44,7 +44,8 @@ MoveTable::Shapes MoveTable::shapes_of(const BlockMemory& block) {
   if (!is_new) return known->second;
   const size_t first = shapes_.size();
   if (block.runs() == nullptr) {
-    // One maximum-length Shape can describe any contiguous block, so all such blocks share it.
+    // The block is contiguous. Describe it as one array of the maximum length, so that contiguous
+    // blocks of any size can share the same table entry.
     add_run({0, kernel::kBytesMax, {}}, first);
   } else {
     for (const StridedRun& run : *block.runs()) add_run(run, first);

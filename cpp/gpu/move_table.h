@@ -19,7 +19,8 @@ struct BlockSpan {
   const BlockMemory* block;
   uint64_t first;
   uint64_t bytes;
-  // This is the buffer address of the block's byte 0, even if the span starts later in the block.
+  // `flat` is where the block starts in the DRAM pool or staging buffer, even if the range to copy
+  // starts in the middle of the block.
   uintptr_t flat;
 };
 
@@ -36,19 +37,20 @@ struct FlatStride {
 class MoveTable {
  public:
   static bool takes(const BlockSpan& span) { return span.block->bytes() < kernel::kBytesMax; }
-  // REQUIRES: takes() is true for every span, and no span is empty.
+  // REQUIRES: every span has at least one byte, and its block is smaller than kernel::kBytesMax.
   MoveTable(std::span<const BlockSpan> spans, FlatStride flat);
 
   uint64_t bytes() const;
-  // Writes the table into the buffer `host`, and returns the kernel's launch argument. Before the
-  // launch, the caller must make the table readable at the GPU address `device`.
+  // Writes the copy kernel's input arrays to `host`, and returns the kernel's launch argument. The
+  // kernel will look for the arrays at the address `device`, so the caller must get them there
+  // before the launch.
   kernel::Launch write(uint8_t* host, uint64_t device, bool to_gpu) const;
 
  private:
   struct ShapeExtent {
     uint64_t end_byte;
-    // `offsets` is the bitwise OR of all lengths, strides and base addresses. It gives their common
-    // alignment, which limits the width of the kernel's loads and stores.
+    // The kernel's loads and stores must be aligned. `offsets` is the bitwise OR of all lengths,
+    // strides and base addresses, so its lowest set bit is the alignment that they all share.
     uint64_t offsets;
   };
   struct Shapes {
@@ -61,7 +63,8 @@ class MoveTable {
   const FlatStride flat_;
   std::vector<kernel::Move> moves_;
   std::vector<kernel::Shape> shapes_;
-  std::vector<ShapeExtent> extents_;  // extents_[i] belongs to shapes_[i].
+  // extents_[i] holds the end offset and the alignment of shapes_[i].
+  std::vector<ShapeExtent> extents_;
   std::vector<kernel::u64> bases_;
   std::unordered_map<const BlockMemory::Runs*, Shapes> known_;
   uint32_t num_tiles_ = 0;

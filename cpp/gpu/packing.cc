@@ -63,9 +63,10 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
   uint64_t packed = run.piece_bytes;
   uintptr_t base = host;
   std::vector<int64_t> shape(order.size()), strides(order.size());
-  // These dimensions are not contiguous on the GPU, so each index along them needs its own copy.
+  // `gapped` lists the array dimensions that have gaps in GPU memory. One DMA copy cannot span a
+  // gap, so add_pieces() loops over these dimensions.
   std::vector<StridedRun::Dim> gapped;
-  // steps[i] is the stride of dimension gapped[i] in the staging buffer.
+  // For each dimension that has gaps on the GPU, `steps` holds its stride in the staging buffer.
   std::vector<uint64_t> steps;
   for (const size_t i : order) {
     const auto [count, stride] = run.dims[i];
@@ -73,7 +74,8 @@ void Packing::lay_out_run(const StridedRun& run, uint64_t host, Layout* layout,
     shape[i] = static_cast<int64_t>(count);
     strides[i] = static_cast<int64_t>(packed);
     if (stride < 0) {
-      // A DMA copy runs towards higher addresses, so a negative stride is flipped.
+      // This dimension runs backwards in GPU memory, and DMA cannot reverse it. Copy from its
+      // lowest address, and let it run backwards in the staging buffer too.
       strides[i] = -strides[i];
       base += (count - 1) * packed;
       piece.device -= (count - 1) * static_cast<uint64_t>(distance);
@@ -113,8 +115,8 @@ void Packing::add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* 
     for (const Piece& piece : layout_of_[block]->pieces)
       add_copy({memory.origin() + piece.device, start + piece.host, piece.bytes}, copies);
   } else {
-    // The precomputed copy list covers a whole block. For a partial block, build the list piece by
-    // piece.
+    // Only part of the block is wanted, but the precomputed DMA copies would move all of it. Walk
+    // through the block instead, and add one copy for each contiguous range.
     MemoryCursor device(memory, 0), host(on_host_[block], 0);
     while (bytes > 0) {
       const std::span<uint8_t> theirs = device.next(bytes);

@@ -1,9 +1,12 @@
-// The Packing class lays out GPU blocks in a host staging buffer when the gather/scatter kernel is
-// not used. The data is arranged as in GPU memory, but without gaps, so each contiguous GPU range
-// needs only one DMA copy.
+// Packing decides where the bytes of GPU blocks go in a host staging buffer. It is used when the
+// gather/scatter kernel is unavailable, so all data must move by DMA.
 //
-// For example, a KV page with interleaved heads and tokens takes a single DMA copy. The CPU
-// converts the layout later, when it copies the block out of the staging buffer and checksums it.
+// The staging buffer keeps the bytes in the same order as GPU memory, but without the gaps. Each
+// contiguous GPU range then needs only one DMA copy, even if it interleaves heads and tokens.
+//
+// The CPU converts between the GPU's layout and the stored layout. It does so while it copies a
+// block into or out of the staging buffer and computes the checksum.
+//
 // Threads: only one thread may use an object at a time.
 #pragma once
 
@@ -23,22 +26,22 @@ class Packing {
   // REQUIRES: `host` has room for all blocks, and `blocks` outlives this object.
   Packing(std::span<const BlockMemory> blocks, uint8_t* host);
 
-  // Returns a strided view of each block in the staging buffer, with the same logical byte order as
-  // on the GPU.
+  // Returns the address and strides of each block in the staging buffer. The CPU uses them to read
+  // or write the block like any other block in host memory.
   const std::vector<BlockMemory>& on_host() const { return on_host_; }
-  // Appends the DMA copies that move the start of a block between the GPU and the staging buffer.
-  // `bytes` is the length to copy.
+  // Appends the DMA copies that move one block between the GPU and the staging buffer. If `bytes`
+  // is less than the block's size, the end of the block is left out.
   void add_copies(size_t block, uint64_t bytes, std::vector<DeviceCopy>* copies) const;
 
  private:
-  // A Piece is one contiguous copy. `device` is an offset from the block's origin on the GPU, and
-  // `host` is an offset from the block's start in the staging buffer.
+  // A Piece is one contiguous range of a block. `device` is its offset from the block's GPU
+  // address. `host` is its offset from the block's address in the staging buffer.
   struct Piece {
     uint64_t device;
     uint64_t host;
     uint64_t bytes;
   };
-  struct Layout {  // Blocks with the same sizes and strides share one Layout.
+  struct Layout {  // Consecutive blocks from the same tensors share one Layout.
     std::vector<Piece> pieces;
     std::shared_ptr<const BlockMemory::Runs> runs;
   };

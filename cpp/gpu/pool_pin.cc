@@ -26,21 +26,23 @@ constexpr std::chrono::milliseconds kBackingPoll{50}, kRoomPoll{1000};
 // The pinning thread pauses while GPU transfers are running. After this many pauses in a row it
 // continues anyway, so that it cannot starve.
 constexpr int kPausesForCallsMax = 20;
-// Pinning host memory needs GPU memory for page tables, so it pauses while the GPU has less than
-// this much free.
+// Pinning host memory needs GPU memory for page tables. The pinning thread pauses while the GPU has
+// less than 256 MiB free.
 constexpr size_t kGpuSpareBytes = size_t{256} << 20;
-// The GPU page tables for one pinned chunk should need at most 4 MiB (64 KiB, allocated in 2 MiB
-// units). Any further drop in free GPU memory is therefore attributed to the inference engine.
+// Pinning a chunk of host memory should cost at most 4 MiB of GPU memory. Its page tables need only
+// 64 KiB, but the driver allocates 2 MiB at a time. If free GPU memory drops by more than 4 MiB,
+// assume that the inference engine took the rest.
 constexpr uint64_t kChunkCostBytesMax = uint64_t{4} << 20;
 
-// The inference engine counts as idle if it has started no step for this long. Pinning can then run
-// at full speed, because there are no kernel launches to delay.
+// The inference engine counts as idle if it has started no step or transfer for this long. Pinning
+// can then run at full speed, because there are no kernel launches to delay.
 constexpr Nanos kEngineIdleAfter = 1'000 * kMillisecond;
 constexpr Nanos kGrowthEndsAfter = 1'000 * kMillisecond;
 
 std::atomic<Nanos> engine_busy_until{0};
 PinTotals all_pins;
-// This counts the pools that are being unpinned. Their GPU page tables will soon be freed.
+// `pools_unpinning` counts the DRAM pools that are being unpinned. Unpinning frees GPU memory, so
+// no warning about low GPU memory is logged meanwhile.
 std::atomic<int> pools_unpinning{0};
 
 std::string in_mib(uint64_t bytes) { return std::to_string(bytes >> 20); }
@@ -88,8 +90,8 @@ struct PoolPin::Worker {
            driver.worked(driver.memory_info(&spare, &total), "report the GPU's free memory", error);
   }
 
-  // Returns whether the GPU currently has enough memory for the page tables of another pinned
-  // chunk. A later retry may succeed.
+  // Pinning host memory uses GPU memory for page tables. Returns true if one more chunk fits both
+  // the configured budget and the GPU's free memory. Otherwise the caller should try again later.
   bool has_room(std::string* error) {
     const uint64_t budget = device.paths().pin_budget_bytes;
     if (device.pin_cost_bytes().load() + kChunkCostBytesMax > budget) {

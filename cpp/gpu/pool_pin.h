@@ -24,7 +24,7 @@ void note_engine_work();
 
 struct PinTotals {  // PinTotals sums the pinning statistics of all DRAM pools in this process.
   std::atomic<uint64_t> pool_bytes{0}, pinned_bytes{0};
-  // The page tables for pinned host memory were measured to use this much GPU memory.
+  // Pinned host memory needs page tables on the GPU. `gpu_bytes` is their measured size.
   std::atomic<uint64_t> gpu_bytes{0};
   std::atomic<int> num_pinning{0};  // `num_pinning` counts the pools that are still being pinned.
 };

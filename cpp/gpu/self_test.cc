@@ -79,8 +79,8 @@ class Tester {
         !driver.worked(driver.find_kernel(&paths.kernel, module, kernel::kName), "find the kernel",
                        &error))
       return false;
-    // The 640-byte case tests a copy that takes each warp several iterations. The other sizes test
-    // loads and stores of 8, 4, 2 and 1 bytes.
+    // Run the kernel on contiguous ranges of five lengths, to test its 16-, 8-, 4-, 2- and 1-byte
+    // accesses. The 640-byte case also has enough data to make a warp loop more than once.
     return std::ranges::all_of(std::array{640, 24, 12, 6, 3},
                                [this](int piece) { return by_launch(flat_, piece); });
   }

@@ -11,12 +11,15 @@
 namespace kvstore {
 
 struct SelfTest {
-  std::string fatal;             // `fatal` is the error message if no copy method works at all.
-  std::shared_ptr<void> memory;  // This pointer keeps the test's allocations alive.
+  // `fatal` is the error message if even a plain copy failed. The GPU cannot be used then.
+  std::string fatal;
+  // `memory` keeps the test's buffers allocated, because freeing them would block until the GPU is
+  // idle.
+  std::shared_ptr<void> memory;
 };
 
-// Tests each copy method, and records the results in `paths`. If `paths->why_staged` is already
-// set, only plain copies are tested.
+// Tests each way of copying to and from the GPU, and records in `paths` which ones work. If the
+// user has turned the copy kernel off (`paths->why_staged` is set), only plain copies are tested.
 SelfTest run_self_test(const Device& device, GpuPaths* paths);
 
 }  // namespace kvstore

@@ -15,16 +15,17 @@ constexpr Nanos kWishTtl = 10'000 * kMillisecond;
 constexpr Nanos kSaveWithin = 60'000 * kMillisecond;
 // The sampling rate must have been stable for this long before it is raised again.
 constexpr Nanos kStableTime = 600'000 * kMillisecond;
-// The weight of past matches decays exponentially with this time constant.
+// Old lookups gradually count less towards the hit ratio. Their weight falls by a factor of e every
+// six hours.
 constexpr double kFadeNanos = 6 * 3600e9;
-// A prefix match is an outlier if its number of sampled keys exceeds four times the expected number
-// plus this margin.
+// A lookup is left out of the curve if it has implausibly many sampled keys. The limit is
+// 4 * expected + kUnlikely.
 constexpr size_t kUnlikely = 24;
 // The sampling rate is adjusted so that the store holds kHeldMin to kHeldMax sampled keys.
 constexpr size_t kHeldMin = 256, kHeldMax = 2048, kSeenMax = 8 * kHeldMax;
 
-// Returns a key's id in the simulated caches. The id includes the key's sampling hash, so
-// is_sampled() works on the id without the original key.
+// Returns a key's id in the simulated caches. The id keeps the hash bits that is_sampled() tests,
+// so that function can be called on the id without the key.
 uint64_t sample_name(const BlockKey& key, uint64_t seed) {
   constexpr uint64_t kHashBits = (uint64_t{1} << 40) - 1;
   return (lot_of(key) & ~kHashBits) | (block_name(key, seed) & kHashBits);
@@ -152,7 +153,8 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
     for (const auto& shadow : shadows_) shadow->misses = 0;
     asked_ = really_missed_ = window_ = idle_ = 0;
   }
-  // The SSD tier evicts by LRU under every policy except the adaptive one.
+  // If the SSD is larger than DRAM, simulate the SSD's eviction policy. The SSD follows the
+  // adaptive policy if that is configured, and otherwise uses LRU.
   const bool by_age = size.ssd_bytes > size.dram_bytes && size.policy != PolicyKind::kAdaptive;
   const PolicyKind policy = by_age ? PolicyKind::kLru : size.policy;
   if (shadows_.empty() || policy != policy_) restart(size, policy, now);
@@ -175,11 +177,12 @@ void Curve::step(std::vector<wire::SampledMatch> arrived, bool overloaded, Nanos
   for (size_t i = 0; i < shadows_.size(); ++i) {
     PolicyCache& cache = shadows_[i]->cache;
     if (shift > before) cache.remove_if([&](uint64_t name) { return !is_sampled(name, shift); });
-    // Cap the size of each simulated cache. This does not change the result, because the cap
-    // applies only while the store is too empty to evict.
+    // Limit the size of each simulated cache. The limit is reached only while the real store is
+    // mostly empty. Nothing is evicted then, so the result stays the same.
     cache.set_capacity(static_cast<size_t>(kFactors[i] * std::min<double>(sampled, 4 * kHeldMax)));
   }
-  // Under overload, replay the queued matches now instead of waiting for other masters' samples.
+  // Lookups normally wait briefly, so that they can be simulated in time order. If the queue is
+  // full, simulate them all now.
   const Nanos due = now - (overloaded ? 0 : shared_ ? kSharedDelay : kDelay);
   for (; !waiting_.empty() && waiting_.begin()->first <= due; waiting_.erase(waiting_.begin()))
     replay(waiting_.begin()->second);
@@ -197,9 +200,9 @@ void Curve::restart(const Holdings::Size& size, PolicyKind policy, Nanos now) {
   evicted_before_ = eviction_records_.num_evicted();
 }
 
-// Adds a block to the past estimates of the store's size, because another master's sample of that
-// block arrived late. Without this correction, a store that evicts blocks within seconds would look
-// too small.
+// Corrects the recent estimates of how many blocks the store held. They may have left out this
+// block, because another master reported it late. Without the correction, a store that evicts
+// blocks within seconds would look too small.
 void Curve::count_late(const BlockKey& key, const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   if (counts_.empty() || counts_.back().time < match.time || !is_sampled(lot_of(key), shift))
@@ -231,9 +234,8 @@ size_t Curve::count_held(Nanos now) {
   return held;
 }
 
-// Estimates how many blocks the store can hold, from the number of sampled keys that it holds now.
-// The estimate is scaled up to account for free space, and for blocks that were stored before
-// sampling began.
+// Estimates how many blocks the store can hold. For example, a half-full store with 1,000 blocks
+// has a capacity of 2,000.
 void Curve::measure(const Holdings::Size& size) {
   const auto bytes = static_cast<double>(size.dram_bytes + size.ssd_bytes);
   const auto used = static_cast<double>(size.used_bytes);
@@ -246,6 +248,7 @@ void Curve::measure(const Holdings::Size& size) {
       static_cast<double>(std::max(counts_.back().blocks, full_ ? counts_.front().blocks : 0));
   if (seen == 0) return;
   double blocks = seen;
+  // Blocks that were stored before sampling began are not in the sample, so scale the count up.
   if (put < used) blocks = std::min(static_cast<double>(size.blocks), seen * used / (put + 1));
   blocks = std::max(blocks, seen) / fill;
   const bool steady = full_ && std::abs(blocks - capacity_) < blocks / 4;
@@ -267,8 +270,9 @@ void Curve::choose_shift(size_t held, bool overloaded, Nanos now) {
   shift_.store(shift);
 }
 
-// Replays a prefix match through the simulated caches, and counts their misses. Hit counts would be
-// noisier, because they depend on whether a popular system prompt happens to be sampled.
+// Runs one prefix lookup through the simulated caches, and counts their misses. Counting hits would
+// be noisier: one popular system prompt can cause most hits, and its keys may or may not be
+// sampled.
 void Curve::replay(const wire::SampledMatch& match) {
   const unsigned shift = shift_.load();
   std::vector<uint64_t> names;
@@ -286,13 +290,14 @@ void Curve::replay(const wire::SampledMatch& match) {
   }
 }
 
-// Shifts the simulated curve to fit the measured hit ratio. The simulation tends to be optimistic:
-// in the real store, evicting a block from the middle of a prompt also makes the later blocks
-// useless.
+// Adjusts the simulated hit ratios towards the hit ratio that the real store achieved. The
+// simulation tends to be optimistic. In the real store, evicting a block from the middle of a
+// prompt also makes all later blocks useless.
 Curve::Ratios Curve::calibrated(Ratios ratios) const {
   constexpr size_t kToday = 2;
-  // This limits the curve's calibration to about a fifth of the capacity, so that it cannot hide a
-  // large error. The unit is the distance between two points of the curve.
+  // Keep the correction small, so that it cannot hide a large simulation error. Each point on the
+  // curve moves at most 30% of the way to its neighbour. That is like changing the cache size by
+  // about a fifth.
   constexpr double kSlideMax = 0.3;
   const double real = 1 - really_missed_ / asked_;
   const bool down = real < ratios[kToday];
@@ -304,8 +309,8 @@ Curve::Ratios Curve::calibrated(Ratios ratios) const {
   if (next[kToday] == ratios[kToday]) return ratios;
   const double slide =
       std::clamp((real - ratios[kToday]) / (next[kToday] - ratios[kToday]), 0.0, kSlideMax);
-  // Correct a flat curve less, because there a small error in the hit ratio would cause a large
-  // shift in capacity.
+  // If the hit ratio barely depends on the cache size, apply less of the correction. Otherwise a
+  // little noise in the hit ratio would be mistaken for a large error in the cache size.
   const double trust = std::min(1.0, std::abs(next[kToday] - ratios[kToday]) / 0.05);
   for (size_t i = 0; i < ratios.size(); ++i) ratios[i] += trust * slide * (next[i] - ratios[i]);
   return ratios;
@@ -315,8 +320,8 @@ void Curve::publish(const Holdings::Size& size, Nanos now) {
   const auto passed = static_cast<double>(now - std::exchange(faded_, now));
   const double keep = std::exp(-passed / kFadeNanos);
   window_ = window_ * keep + kFadeNanos * (1 - keep);
-  // This thread runs only while samples are queued, so a long gap since the last call means that
-  // there was no traffic. Count such a gap as idle time.
+  // publish() is called regularly as long as lookups arrive. A long gap since the last call
+  // therefore means that there was no traffic, so count the gap as idle time.
   const auto gap_max = static_cast<double>(std::max(kDelay, timing.master.recent_period / 30));
   idle_ = idle_ * keep + std::max(0.0, kFadeNanos * (1 - keep) - gap_max);
   wire::LiveCurve curve{size.dram_bytes,

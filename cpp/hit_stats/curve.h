@@ -1,14 +1,15 @@
-// Curve estimates, from live prefix matches, the hit ratio that the store would have at other
-// capacities.
+// Curve estimates the hit ratio that the store would have if it were smaller or larger. Its input
+// is the prefix lookups of the running store.
 //
 // A sample of the keys is replayed through small simulated caches (shadow caches). They run the
 // store's eviction policy at 0.25 to 8 times the store's capacity.
 //
-// The store's capacity is measured by counting the sampled keys in the store. The simulation
-// therefore needs no model of the space taken by ranks, replicas, KV groups or rounding.
+// To learn how many blocks fit in the store, Curve counts the sampled keys that the store holds and
+// scales the count up. It therefore does not have to model the space used by ranks, replicas, KV
+// groups or rounding.
 //
-// All masters sample the same keys and exchange their samples. A match is therefore replayed after
-// a short delay, when the other masters' samples have arrived and all can be sorted by time.
+// Each master sees only some of the lookups, so the masters send each other their samples. A master
+// waits briefly for these to arrive, and then simulates all lookups in time order.
 //
 // Any thread may call a Curve. It owns a background thread, which starts with the first sample and
 // sleeps while none is queued. The Holdings and EvictionRecords must outlive that thread.
@@ -56,7 +57,7 @@ class Curve {
     uint64_t seed;
     Nanos time;
   };
-  // A Count is the number of blocks that the store held at one time, estimated from the sample.
+  // A Count is an estimate of how many blocks the store held at a given time.
   struct Count {
     Nanos time;
     uint64_t blocks;
@@ -76,19 +77,19 @@ class Curve {
   const Holdings& holdings_;
   EvictionRecords& eviction_records_;
   const bool shared_;
-  // The sampling rate is 1 / 2^shift_. Each master proposes an exponent (wish_), and all use the
-  // largest proposal, so that they sample the same keys.
+  // One key in 2^shift_ is sampled. All masters must sample the same keys, so each proposes a value
+  // (wish_), and the largest proposal wins.
   std::atomic<unsigned> shift_{0}, wish_{0};
-  // These counters accumulate the requested and missed blocks of unsampled requests. The totals are
-  // added to the next sampled request.
+  // A lookup with no sampled key is not simulated, but it still counts towards the hit ratio. Its
+  // requested and missed blocks are summed here, and added to the next sampled lookup.
   std::atomic<uint64_t> blocks_{0}, missed_{0};
 
   mutable std::mutex mutex_;
   // mutex_ guards the fields below.
   std::vector<wire::SampledMatch> arrived_, outbox_;
-  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // These queue lengths count keys, not matches.
-  // Other masters propose sampling rates. Entry s is the time at which the proposal of rate 1 / 2^s
-  // expires.
+  size_t num_waiting_ = 0, num_in_outbox_ = 0;  // Both queue lengths are measured in keys.
+  // Another master can ask this one to sample only 1 in 2^s keys. wished_until_[s] is the time at
+  // which that request expires.
   std::array<Nanos, kShiftMax + 1> wished_until_{};
   wire::LiveCurve published_;
   bool stopped_ = false;
@@ -97,7 +98,8 @@ class Curve {
 
   // Only the background thread uses the fields below.
   std::multimap<Nanos, wire::SampledMatch> waiting_;
-  // seen_ has the sampled keys that are stored, or that were just missed and may be stored soon.
+  // seen_ tracks the sampled keys that the store holds. It also keeps recently missed keys, because
+  // an engine may be about to store them.
   std::unordered_map<uint64_t, Seen> seen_;
   // counts_ holds the recent estimates of the store's block count, oldest first.
   std::deque<Count> counts_;
@@ -105,7 +107,9 @@ class Curve {
   PolicyKind policy_ = PolicyKind::kLru;
   // capacity_ is the estimated number of prompt blocks that fit in the store, or zero if unknown.
   double capacity_ = 0;
-  // These sums decay exponentially, at the same rate as the shadow caches' miss counts.
+  // asked_ and really_missed_ count the blocks requested and missed in the real store. window_ is
+  // the measurement time in nanoseconds, and idle_ is the part without traffic. All four decay at
+  // the same rate as the simulated miss counts.
   double asked_ = 0, really_missed_ = 0, window_ = 0, idle_ = 0;
   bool full_ = false;
   Nanos began_ = 0, faded_ = 0, raised_ = 0;

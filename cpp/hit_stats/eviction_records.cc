@@ -8,16 +8,16 @@ namespace {
 constexpr uint64_t kEvictionRecordsMin = 1 << 16;
 constexpr unsigned kTagAt = 36, kCauseAt = 32;
 
-// Returns the 28 bits of a block's hash (`name`) that identify the block within its bucket. They
-// are high bits, because the low bits select the bucket.
+// Returns the 28 bits of a block's hash that the table stores. They come from the high end of the
+// hash, because the low bits already select the bucket.
 uint64_t tag_of(uint64_t name) { return std::max<uint64_t>(1, name << 1 >> kTagAt); }
 auto& bucket_of(auto& buckets, uint64_t name) { return buckets[name >> 4 & (buckets.size() - 1)]; }
 
 }  // namespace
 
-// Grows the hash table by repeating its buckets. Rehashing is impossible, because records do not
-// store their full hash. The resulting duplicate records are harmless, and are eventually
-// overwritten.
+// Grows the hash table. Entries do not store their full hash, so they cannot be rehashed. Instead,
+// the larger table is filled with copies of the old one. The duplicate entries are harmless, and
+// are eventually overwritten.
 void EvictionRecords::grow(Buckets& buckets, bool sampled) const {
   const uint64_t wanted = std::max(kEvictionRecordsMin, held_.load(std::memory_order_relaxed) / 2) /
                           (sampled ? 4 : 1) / kParts / kWays;
@@ -40,7 +40,7 @@ void EvictionRecords::add(EvictionRecord eviction_record, Nanos now) {
     try {
       grow(part.tables[table], table == 1);
     } catch (const std::bad_alloc&) {
-      // There is no memory for this record, so note that the eviction history before now has gaps.
+      // There is no memory to remember this eviction. Mark the history as incomplete up to now.
       horizons_[table].store(tick, std::memory_order_relaxed);
       continue;
     }

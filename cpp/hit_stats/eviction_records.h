@@ -1,9 +1,9 @@
-// EvictionRecords remembers why and when blocks left the store, so that misses can be explained. It
-// keeps about one 8-byte record for every two stored blocks. For a sample of the keys, it keeps a
-// history that is eight times longer.
+// EvictionRecords remembers why and when blocks left the store, so that misses can be explained.
+// Each eviction takes 8 bytes, and the table has about half as many entries as the store has
+// blocks. For 1 key in 32, a second table remembers evictions eight times as long.
 //
-// A record is identified by its bucket and a 28-bit tag, so about one lookup in 30 million is a
-// false positive.
+// The table stores only 28 bits of each block's hash. About one lookup in 30 million therefore
+// finds another block's eviction by mistake.
 //
 // All methods are thread-safe. The mutexes are last in the lock order. The class reads no clock:
 // callers pass `now`.
@@ -19,7 +19,7 @@ namespace kvstore {
 
 class EvictionRecords {
  public:
-  // The times of records are rounded down to a multiple of kTick.
+  // Eviction times are stored with a resolution of 100 ms, rounded down.
   static constexpr Nanos kTick = 100 * kMillisecond;
   explicit EvictionRecords(Nanos now) : start_(now) {}
   void add(EvictionRecord eviction_record, Nanos now);
@@ -28,8 +28,8 @@ class EvictionRecords {
     Nanos when;
   };
   std::optional<Known> find(uint64_t name) const;
-  // Returns the time since which no eviction record has been lost. Pass true for `sampled` to ask
-  // about the sampled keys, which have a longer history.
+  // Returns a time after which all evictions are still remembered. If `sampled` is true, the answer
+  // covers only the 1 key in 32 whose evictions are remembered for longer.
   Nanos horizon(bool sampled) const { return time_of(horizons_[sampled ? 1 : 0].load()); }
   Nanos start() const { return start_; }
   void fit(uint64_t held_blocks) { held_.store(held_blocks, std::memory_order_relaxed); }
@@ -39,13 +39,15 @@ class EvictionRecords {
  private:
   static constexpr size_t kParts = 16, kWays = 8;
   struct alignas(64) Bucket {
-    // Each word packs a 28-bit tag, a 4-bit cause and a 32-bit time in ticks.
+    // Each word is one eviction: 28 bits of the block's hash, a 4-bit cause, and a 32-bit time in
+    // units of kTick.
     std::array<uint64_t, kWays> words{};
   };
   using Buckets = std::vector<Bucket>;  // The number of buckets is zero or a power of two.
   struct alignas(64) Part {
     mutable std::mutex mutex;
-    // tables[0] covers all keys and tables[1] the sampled keys. `mutex` guards both.
+    // tables[0] holds the recent evictions of all keys. tables[1] holds a longer history for 1 key
+    // in 32. `mutex` guards both.
     std::array<Buckets, 2> tables;
   };
   Nanos time_of(uint32_t tick) const { return start_ + tick * kTick; }

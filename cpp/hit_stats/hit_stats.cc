@@ -34,13 +34,15 @@ wire::RecentHitStats recent_of(const HitStats::Space& space, Nanos now) {
   for (const auto& [time, then] : space.marks) {
     if (now - time > timing.master.recent_period) continue;
     const wire::RecentHitStats all = counts_of(space);
-    return {std::max<Nanos>(0, now - time),
-            {all.prompt_tokens.engine - then.prompt_tokens.engine,
-             all.prompt_tokens.loaded - then.prompt_tokens.loaded,
-             all.prompt_tokens.computed - then.prompt_tokens.computed},
-            all.matched - then.matched,
-            // The hit count can decrease, because failed reads are subtracted from it later.
-            all.found - std::min(all.found, then.found)};
+    return {
+        std::max<Nanos>(0, now - time),
+        {all.prompt_tokens.engine - then.prompt_tokens.engine,
+         all.prompt_tokens.loaded - then.prompt_tokens.loaded,
+         all.prompt_tokens.computed - then.prompt_tokens.computed},
+        all.matched - then.matched,
+        // Clamp the difference at zero. The hit count can fall, because a hit is taken back when
+        // the client fails to read the block.
+        all.found - std::min(all.found, then.found)};
   }
   return {};
 }
@@ -77,8 +79,8 @@ void HitStats::end_idle(const std::function<bool(const std::string&)>& has_block
   });
 }
 
-// Adds the counters of an expired namespace to one total for all expired namespaces. That total
-// counts tokens instead of blocks, because namespaces differ in block size.
+// Adds an expired namespace's hits and misses to the total for all expired namespaces. Block sizes
+// differ between namespaces, so the counts are converted from blocks to tokens.
 void HitStats::add_to_ended(const Space& space) {
   if (counts_of(space).matched == 0 && space.prompt_tokens == wire::PromptTokens{}) return;
   const wire::MatchCount blocks = blocks_of(space);
@@ -149,8 +151,8 @@ bool HitStats::add_client_counters(Space& space, const wire::ClientCounters& cli
     for (size_t i = 0; !chain && i < keys.size(); ++i)
       unreachable += count_lookup(space, {&keys[i], 1}, i < hits ? 1 : 0, cut_off, now);
   }
-  // Cap the client's failed reads at the number of hits counted here. The client may report more,
-  // because some of its hits came from another master.
+  // Failed reads are subtracted from the hits, so never count more failed reads than hits. A client
+  // can report more, because another master may have answered some of its lookups.
   const std::lock_guard lock(mutex_);
   uint64_t left = space.dram_hits.load() + space.ssd_hits.load() -
                   std::reduce(space.unread.begin(), space.unread.end());
@@ -179,8 +181,9 @@ std::optional<EvictionRecords::Known> HitStats::find(const Space& space, const B
   return unnamed && (!named || unnamed->when > named->when) ? unnamed : named;
 }
 
-// Finds out why missing[0] is missing, and how many of the keys after it were ever stored. Those
-// keys get the same miss cause, because a prefix match cannot continue past missing[0].
+// A prefix lookup stops at the first missing block, so later blocks miss for the same reason. For
+// example, if block 3 of 10 stored blocks was evicted, blocks 3 to 10 all count as evicted. Blocks
+// that were never stored are counted separately.
 wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_only,
                                   Nanos now) const {
   wire::Explained why;
@@ -188,8 +191,8 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
   const Nanos horizon = eviction_records_.horizon(false);
   const auto sampled = std::ranges::find_if(missing, is_remembered_long);
   why.remembers = now - (sampled == missing.end() ? horizon : eviction_records_.horizon(true));
-  // Returns true if the key was evicted so long ago that the records of the prompt's other keys may
-  // have been overwritten. Only then is this key's record used to explain their misses.
+  // Returns true if this key was evicted so long ago that other evictions from that time may have
+  // been forgotten. In that case, assume that its neighbours in the prompt were evicted with it.
   const auto is_old = [&](const BlockKey& key) {
     const auto known = find(space, key, named_only);
     return known && known->when <= horizon;
@@ -204,15 +207,15 @@ wire::Explained HitStats::explain(const Space& space, Keys missing, bool named_o
     why.cause = known->cause;
     why.ago = std::max<Nanos>(0, now - known->when);
   }
-  // A binary search works, because a prompt's blocks are stored in order: the keys that were ever
-  // stored form a prefix.
+  // Find the first block of the prompt that was never stored. A binary search works, because
+  // engines store a prompt's blocks in order.
   auto end = std::ranges::partition_point(missing.subspan(1), [&](const BlockKey& key) {
     return find(space, key, named_only) || holdings_.holds(key, space.seed) ||
            (!named_only && holdings_.is_away(key));
   });
-  // Old evictions are remembered only for sampled keys, so the end of the once-stored prefix must
-  // be estimated. Use the midpoint between the last sampled key with an old eviction record and the
-  // next sampled key.
+  // Old evictions are remembered only for sampled keys, so estimate how much of the prompt was once
+  // stored. Suppose that blocks 40 and 72 are sampled, and only block 40 is known to have been
+  // evicted. Then assume that the prompt was stored up to the midpoint, block 56.
   for (const auto exact = end; end != missing.end();) {
     const auto next = std::find_if(end, missing.end(), is_remembered_long);
     if (next == missing.end() || !is_old(*next)) {

@@ -14,7 +14,8 @@ namespace kvstore {
 class HitStats {
  public:
   using Keys = std::span<const BlockKey>;
-  // Pass true for `of_master` in a master, so that it shares sampled keys with the other masters.
+  // Pass true for `of_master` in a master process. Masters exchange samples of their lookups, so
+  // that each can estimate the whole cluster's hit ratio.
   HitStats(const Holdings& holdings, EvictionRecords& eviction_records, bool of_master)
       : curve(holdings, eviction_records, of_master),
         holdings_(holdings),
@@ -23,8 +24,8 @@ class HitStats {
   static constexpr uint32_t kBlockTokensMax = 1 << 20;
   struct Space {
     explicit Space(std::string its_digest) : digest(std::move(its_digest)), seed(seed_of(digest)) {}
-    // Records the block size in tokens. Later calls are ignored, because a smaller size would make
-    // the token counters go backwards.
+    // Records the block size in tokens, and ignores later changes. The token counters are computed
+    // from the block size, so a smaller size would make them go backwards.
     void note_block_tokens(uint32_t tokens) {
       uint32_t none = 0;
       if (block_tokens.load(std::memory_order_relaxed) == 0 && tokens <= kBlockTokensMax)
@@ -35,8 +36,8 @@ class HitStats {
     std::atomic<uint32_t> block_tokens{0};
     std::atomic<uint64_t> dram_hits{0}, ssd_hits{0};
     std::array<std::atomic<uint64_t>, kNumCauses> missed{};
-    // These count the blocks requested and found by prefix matches. They exclude the lookups that
-    // engine adapters count themselves and report later.
+    // These two counters are the blocks requested and found in the prefix lookups that this server
+    // answered. Lookups that clients report through add_client_counters() are not included.
     std::atomic<uint64_t> match_requested{0}, match_hits{0};
     std::atomic<Nanos> next_mark{0};
     // HitStats::mutex_ guards the fields below.
@@ -50,29 +51,32 @@ class HitStats {
     Nanos idle_since = kNever;
   };
   std::shared_ptr<Space> open(const std::string& digest, const std::string& record = {});
-  // Drops the namespaces that have had no blocks and no users for `idle_for`, and adds their counts
-  // to one shared total. Only one thread may call this at a time.
+  // Forgets each namespace that has been empty and unused for `idle_for`. Its hits and misses are
+  // added to a single total for all forgotten namespaces. Only one thread may call this at a time.
   void end_idle(const std::function<bool(const std::string& digest)>& has_blocks, Nanos idle_for,
                 Nanos now);
 
-  // Counts a match that found the first `hits` keys, `on_disk` of them on an SSD.
+  // Counts one prefix lookup. `hits` is the number of blocks found, and `on_disk` is how many of
+  // those were on SSD.
   void count(Space& space, Keys keys, size_t hits, size_t on_disk, Nanos now);
   // Adds a client's counters. Returns false, and adds nothing, if the message is malformed.
   bool add_client_counters(Space& space, const wire::ClientCounters& client_counters, Nanos now);
   // Returns how long the statistics have been collected.
   Nanos period(Nanos now) const { return now - eviction_records_.start(); }
-  // Explains why the first key is missing. If `named_only` is true, only eviction records with a
-  // known namespace are used. That excludes the blocks of lost nodes, whose namespace the master
-  // does not know.
+  // Explains why the first key in `missing` is not in the store.
+  //
+  // The master does not always know which namespace a lost block belonged to, for example after a
+  // node fails. Pass true for `named_only` to leave such blocks out of the explanation.
   wire::Explained explain(const Space& space, Keys missing, bool named_only, Nanos now) const;
-  // Adds an eviction record for a key whose namespace is unknown.
+  // Remembers why a block left the store, when the block's namespace is unknown.
   void add_unnamed(const BlockKey& key, Cause cause, Nanos now);
   bool lost_node_lately(Nanos now) const;
 
   // Returns the statistics of the tenant's namespaces, or of all if `tenant` is empty. The busiest
   // come first, and the list is truncated to fit one message.
   std::vector<wire::SpaceHitStats> spaces(Nanos now, const std::string& tenant = {}) const;
-  // Returns the numbers of requested and found blocks for each namespace that has had a match.
+  // Returns, for each namespace, how many blocks its prefix lookups requested and found. Namespaces
+  // without lookups are left out.
   std::vector<wire::MatchCount> match_counts() const;
   // Adds another master's statistics to `sums`, namespace by namespace.
   static void merge(std::vector<wire::SpaceHitStats>* sums, std::vector<wire::SpaceHitStats> more);

@@ -60,7 +60,8 @@ class Recorder {
 
  private:
   static constexpr size_t kRecordingsMax = 4;
-  // Each recorded prefix match counts as this many extra keys towards the buffer's size limit.
+  // The buffer's size limit is counted in keys. Each recorded lookup also stores a time and a
+  // namespace, and that overhead counts as 6 keys.
   static constexpr size_t kNamesBeside = 6;
   std::atomic<bool> any_{false};
   std::mutex mutex_;

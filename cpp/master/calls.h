@@ -20,9 +20,10 @@ namespace kvstore {
 
 class Calls {
  public:
-  // A Value is a request or its answer. Admin calls use JSON strings. Calls that clear a namespace
-  // use version numbers: the request is the minimum new version, and the answer is the actual new
-  // version, or 0 on failure.
+  // A Value is a request or its answer. For an admin call, both are JSON strings.
+  //
+  // Clearing a namespace raises its version number. The client sends the lowest version that it
+  // will accept. The master answers with the new version, or with 0 on failure.
   using Value = std::variant<std::string, uint32_t>;
   struct Call {
     uint64_t name = 0;
@@ -47,7 +48,7 @@ class Calls {
   void answer(uint64_t name, Value value) {
     const std::lock_guard lock(mutex_);
     answers_[name] = std::move(value);
-    // Drop the oldest uncollected answer, whose caller has presumably disconnected.
+    // If too many answers are uncollected, drop the oldest. Its caller has presumably disconnected.
     if (answers_.size() > kAnswersKept) answers_.erase(answers_.begin());
   }
   // Removes and returns the answer to a call, or returns nullopt if there is none yet.

@@ -1,6 +1,6 @@
-// ClientComplaints collects the problems that clients have recently reported: nodes that they
-// cannot reach, and block removals that failed. The master only shows these to operators, and bases
-// no decision on them.
+// ClientComplaints collects the problems that clients have recently reported: unreachable nodes,
+// and failed attempts to remove blocks. The master only shows these to operators, and never acts on
+// them.
 // All methods are thread-safe. The class reads no clock: callers pass `now`.
 #pragma once
 
@@ -26,9 +26,8 @@ class ClientComplaints {
     failed_lately_ += said.failed_removals;
     failed_ += said.failed_removals;
   }
-  // Drops the clients' complaints that this node is unreachable. Call it when the master also loses
-  // contact with the node, because the fault then lies with the node and not with the clients'
-  // network.
+  // Call this when the master itself loses contact with a node. It discards the clients' reports
+  // that the node is unreachable, because the node is at fault and not the clients' network.
   void on_silence(uint64_t epoch) {
     const std::lock_guard lock(mutex_);
     unreachable_.erase(epoch);
