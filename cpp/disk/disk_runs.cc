@@ -17,8 +17,8 @@ DiskRuns::DiskRuns(Regions& disk, const JournalTable* head)
     : disk_(disk), membership_id_(head == nullptr ? 0 : journal_number(*head, kMembershipKey)) {
   if (head == nullptr) {
     runs_ = {{DiskPosition::kEmptied, 0}};
-    // Record that the disk was emptied now rather than later, because the node may exit while it is
-    // still waiting for a master.
+    // The disk has just been emptied. Write that to the journal right away, because the node may
+    // exit before it ever reaches a master.
     if (!disk.on()) write();
   } else if (const auto line = head->find(kHistoryKey);
              line != head->end() && line->second.size() >= sizeof(DiskPosition)) {

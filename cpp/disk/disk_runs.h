@@ -14,23 +14,22 @@ class DiskRuns {
  public:
   static constexpr const char* kMembershipKey = "member of";
 
-  // `head` holds the journal entries that describe the disk as a whole. It is null if the disk
-  // starts empty.
+  // `head` is the disk's metadata from its journal. Pass null for a disk that starts empty.
   DiskRuns(Regions& disk, const JournalTable* head);
 
-  // Returns the id of the cluster membership list that this disk last joined, or 0 if there is
-  // none.
+  // Returns the id of the cluster that this disk belonged to before the restart, or 0 if there is
+  // none (see master/member_records.h).
   uint64_t membership_id() const { return membership_id_; }
   void begin_run();
   void wait_durable(Nanos deadline) const { disk_.wait_journaled(deadline); }
-  // Drops the oldest entries from the disk's history. Call it after the node has registered with
-  // the masters, and before any block is written.
+  // Drops the oldest entries from the disk's history, including any entry that says "this disk is
+  // empty". Call trim() after the masters have checked the history, and before writing any block.
   void trim();
   // Returns the disk's history, leaving out anything that is not yet durable in the journal.
   std::vector<DiskPosition> durable() const;
 
  private:
-  // Queues a journal write of the disk's history, and returns the number of that transaction.
+  // Queues a write of `runs_` to the journal, and returns the transaction's sequence number.
   // REQUIRES: mutex_ is held.
   uint64_t write();
 
@@ -39,7 +38,8 @@ class DiskRuns {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<DiskPosition> runs_;
-  // The disk's history includes this process once this journal transaction is durable.
+  // begin_run() records in the journal that this process uses the disk. `durable_at_` is the
+  // sequence number of that journal transaction.
   uint64_t durable_at_ = 0;
 };
 

@@ -8,8 +8,8 @@ namespace {
 
 constexpr size_t kDisksMax = 256;  // A disk's index must fit into the 8 bits of DiskRef::disk.
 constexpr uint32_t kRegionsPerStream = 8;
-// When a shutdown saves DRAM blocks to the SSD, it must allow for about this many unfilled regions
-// per disk.
+// A shutdown saves DRAM blocks to the SSD, but it cannot fill a disk completely. kSpareRegions
+// estimates how many regions of each disk stay unfilled.
 constexpr uint64_t kSpareRegions = kFreeAhead + 2;
 
 uint64_t wall_microseconds() {
@@ -17,7 +17,7 @@ uint64_t wall_microseconds() {
   return static_cast<uint64_t>(std::chrono::duration_cast<std::chrono::microseconds>(now).count());
 }
 
-// Returns whether the disk can fill another region without evicting a block.
+// Returns whether the disk has more free space than background eviction keeps in reserve.
 bool has_space(const std::unique_ptr<Regions>& disk) {
   return disk->free_bytes() > kFreeAhead * disk->file().region_bytes();
 }
@@ -76,8 +76,8 @@ std::optional<Regions::Room> Disks::reserve(uint64_t length, uint32_t stream, bo
     ++num_refused_;
     return std::nullopt;
   }
-  // A small disk keeps fewer tenants apart, because each separate write stream needs an open
-  // region.
+  // Each tenant with an SSD quota normally fills a separate region of the disk. A small disk has
+  // too few regions for that, so some tenants must share.
   const uint32_t streams =
       std::min(kStreamsMax, disks_[0]->file().num_regions() / kRegionsPerStream);
   auto room =
@@ -91,8 +91,8 @@ std::optional<Regions::Room> Disks::find_room(uint64_t length, uint32_t stream, 
   const std::lock_guard lock(mutex_);
   size_t& filling = filling_[stream];
   if (auto room = disks_[filling]->reserve(length, stream, false, later)) return room;
-  // Choose the next disk round-robin. If the disks are full, prefer the one with the oldest blocks,
-  // which approximates a single LRU order across disks.
+  // The current disk could not take the block, so choose the next disk round-robin. Among full
+  // disks, prefer the one with the oldest blocks. That approximates one LRU order across all disks.
   std::vector<std::pair<Stamp, size_t>> turns;
   for (size_t step = 1; step <= size(); ++step) {
     const Regions& disk = *disks_[(filling + step) % size()];

@@ -1,8 +1,8 @@
 // Disks combines the disks of the SSD tier (regions.h). Writes rotate among the disks, one region
 // at a time. Each disk has its own file, I/O queue and journal, and fails independently.
 //
-// A disk that is offline cannot record block deletions. It is therefore marked as stale in the
-// other disks' journals, and the next startup empties it (disks_journal.cc).
+// An offline disk cannot record block deletions, so the other disks' journals mark it as stale. If
+// the node restarts before the disk has caught up, the disk is emptied (disks_journal.cc).
 //
 // This class addresses blocks by DiskRef; node/tier_index.h finds them by key.
 //
@@ -34,15 +34,17 @@ struct DiskOptions {
   // call Regions::journaled() afterwards.
   bool journal = false;
   Admission::Options admission{};
-  // `batch` is the node's logical time (BatchClock), which is needed to save the LRU order across
-  // restarts. If it is 0, the order is not saved.
+  // `batch` is the current time on the node's LRU clock (BatchClock). The tier needs it to save
+  // last-access times across restarts. If it is 0, those times are not saved.
   uint64_t batch = 0;
 };
 
 class Disks {
  public:
-  // Opens all disks. Returns null and sets `error` if no disk works or a folder belongs to another
-  // process. If all disks are broken, their errors are also listed in `dead`.
+  // Opens the disks, and skips any that fail. Returns null and sets `error` if none can be opened.
+  // A configuration error, such as a folder that is already in use, also fails the whole call.
+  //
+  // If every disk is broken (not merely full or missing), `dead` receives their error messages.
   //
   // The optional `queue` replaces the first disk's default I/O queue.
   static std::unique_ptr<Disks> open(const DiskOptions& options, std::string* error,
@@ -57,18 +59,19 @@ class Disks {
   // ---- write
   // Reserves SSD space for a block. Blocks with the same `stream` number are stored together.
   //
-  // Returns nullopt if the block is too large, the write budget is spent, or no disk is available.
-  // Sets `*later` if the disks are only busy, so that a retry may succeed.
+  // Returns nullopt if the block cannot be stored, for example because it is too large. If the
+  // cause is a temporary write backlog, the call also sets `*later` to suggest a retry.
   std::optional<Regions::Room> reserve(uint64_t length, uint32_t stream, bool* later);
   bool admits(uint64_t name, bool reused);
   bool admits_all() const { return admission_->admits_all(); }
   bool has_budget() const { return admission_->has_budget(); }
   uint64_t free_bytes() const;  // Returns how much the tier can still store without evicting.
-  // Returns the last-access time of the oldest block that has not been chosen for eviction yet.
+  // Estimates the last-access time of the block that LRU would evict from the SSD next.
   Stamp next_victim() const;
   // Returns whether the disks are backlogged, so that reserve() would ask the caller to retry.
   bool behind() const;
-  // Returns a counter that increases as the disks work off their write backlog.
+  // Returns a counter that increases whenever a disk finishes a flush or an eviction. A change
+  // shows that backlogged disks are making progress.
   uint64_t catch_ups() const { return common_->catch_ups.load(); }
   // Returns how many bytes of DRAM blocks a shutdown can save to the SSD tier. Writing more would
   // evict blocks that were just saved.
@@ -90,29 +93,33 @@ class Disks {
   // blocks from before the namespace was cleared.
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
   void note(const std::string& key, const std::string& value);  // Adds an entry to every journal.
-  // Waits until all block deletions so far are journaled, so that a restart cannot undo them.
-  // Returns false on timeout, or if no journal can be written.
+  // Waits until all block deletions so far are durable, so that a restart cannot bring the blocks
+  // back. Returns false on timeout, or if the deletions cannot be made durable.
   bool wait_journaled(Nanos deadline);
   enum class Restored : uint8_t {
     kKept,  // The disk keeps its blocks and its journal.
-    // The disk's blocks are migrated from the single journal that kvstore 0.1 kept for all disks.
-    // Any journal in the disk's own folder is discarded.
+    // The disk keeps its blocks, but gets a new journal. This happens on an upgrade from kvstore
+    // 0.1, which listed all blocks in the first disk's journal.
     kMoved,
     kRefused,  // The disk starts empty, because its journal is outdated or belongs to another file.
-    kStale,    // The disk starts empty, because blocks may have been deleted while it was offline.
+    // The disk starts empty. It was offline for a while, so it may still hold blocks that clients
+    // have deleted.
+    kStale,
     kLeftOut
   };
   struct Restoring {
     Restored outcome = Restored::kLeftOut;
-    // `journal` says which disk's journal to restore from. It is empty if nothing is restored.
+    // `journal` says which journal lists this disk's blocks. Normally it is the disk's own index,
+    // but kvstore 0.1 kept one journal for all disks. It is unset if nothing is restored.
     std::optional<size_t> journal{};
-    // `step` is the number of consecutive regions to pass to each Regions::restore() call.
+    // The disk is restored in batches of `step` consecutive regions (see Regions::restore()).
     uint64_t step = 0;
   };
   // Decides at startup which disks keep their blocks. heads[i] is the metadata from disk i's
   // journal. A disk without a journal stays offline.
   //
-  // Call Regions::restore() and Regions::end_restore() next.
+  // begin_restore() loads no blocks itself. To load them, call Regions::restore() and then
+  // Regions::end_restore() on each disk.
   std::vector<Restoring> begin_restore(const std::vector<std::optional<JournalTable>>& heads,
                                        const Regions::Space& space);
   // Returns, for each disk index, the history of node processes that have used the disk. Disks
@@ -122,11 +129,11 @@ class Disks {
 
   // ---- maintenance and statistics
   std::optional<Regions::Leaving> leaving(const Regions::Spaces& over_quota, Stamp in_use_since);
-  // Compacts a fragmented region, which becomes ready for new blocks when the write completes.
-  // Returns false if the region needs no compaction, or if compaction fails.
+  // Compacts a region by reading its blocks and rewriting them back to back. Returns true once the
+  // write has started. Returns false on failure, or if there is nothing to do.
   bool pack(const Regions::Leaving& leaving, Nanos deadline);
-  // Keeps all disks offline until go_on() is called. This stops a restarted node from serving
-  // blocks that clients deleted while it was down.
+  // Keeps all disks offline until go_on() is called. Clients may have deleted blocks while this
+  // node was down, and the node must drop those blocks before it serves reads.
   void hold_back();
   void go_on();
   // Takes all disks offline for good, so that another kvstore instance can use the folders.
@@ -153,8 +160,9 @@ class Disks {
   bool wait_for_journals(Nanos deadline);
   bool void_all();
   bool any_other_on(const Regions& disk) const;
-  // Marks `disk` as stale or up to date in the other disks' journals. A stale disk has missed some
-  // block deletions. REQUIRES: mutex_ is held.
+  // Records whether `disk` is stale, which means that it has missed block deletions. A failed disk
+  // cannot record that itself, so the entry goes into the other disks' journals.
+  // REQUIRES: mutex_ is held.
   void report_to_others(const Regions& disk, bool stale);
   void keep_stale_marks();
   void note_peers(const std::set<std::string>& known,
@@ -165,8 +173,9 @@ class Disks {
   std::vector<std::string> missing_;
   std::unique_ptr<Admission> admission_;
   const Nanos opened_at_ = monotonic_now();
-  std::map<size_t, DiskRuns> runs_;  // The map does not change after begin_restore().
-  bool unjournaled_ = false;  // begin_restore() sets this flag, once, if no disk has a journal.
+  std::map<size_t, DiskRuns> runs_;  // Only begin_restore() adds entries to `runs_`, at startup.
+  // `unjournaled_` is true if no disk has a journal. It does not change after startup.
+  bool unjournaled_ = false;
   std::atomic<uint64_t> passed_over_{0};
   std::atomic<uint64_t> num_refused_{0};
   std::atomic<bool> reported_too_large_{false};
@@ -174,7 +183,7 @@ class Disks {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
 
-  // filling_[s] is the index of the disk that write stream s is filling.
+  // Each group of tenants (a "stream") writes to one disk at a time. filling_[stream] is that disk.
   std::array<size_t, kStreamsMax> filling_{};
   std::vector<bool> stale_;  // stale_[i] is true if the other journals mark disk i as stale.
   bool voided_ = false;

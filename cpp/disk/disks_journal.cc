@@ -1,6 +1,6 @@
-// This file maintains the entries that are written to every disk's journal: namespace versions, and
-// marks that say which disks are stale. Marking a disk as stale keeps a deleted block from
-// reappearing:
+// This file writes the entries that go into every disk's journal, such as namespace versions. It
+// also marks a disk as "stale" when the disk misses a deletion. The mark keeps the deleted block
+// from reappearing:
 //
 //   1. Disk A holds block X, and goes offline.
 //   2. A client deletes X, but A's journal cannot record that.
@@ -29,8 +29,9 @@ bool belongs_to(const JournalTable& table, const DiskFile::Found& header) {
          journal_number(table, "number") >= header.number;
 }
 
-// Returns the index of the disk whose journal lists the blocks of the given disk, if there is one.
-// Normally each disk has its own journal, but kvstore 0.1 kept a single journal on the first disk.
+// Finds the journal that lists the blocks of disk `number`, and returns its index in `heads`.
+// Normally that is the disk's own journal. But kvstore 0.1 kept one journal for all disks, on the
+// first disk.
 std::optional<size_t> journal_of(const Disks& disks, size_t number,
                                  const std::vector<std::optional<JournalTable>>& heads) {
   const DiskFile::Found& header = disks.disk(number).file().found();
@@ -44,8 +45,9 @@ std::optional<size_t> journal_of(const Disks& disks, size_t number,
   return std::nullopt;
 }
 
-// Reads the namespace versions from a journal, and passes each to the `space` callback. Also
-// collects the other disks listed there: all of them in `peers`, and the stale ones in `stale`.
+// Passes each namespace version in `journal` to the `space` callback. The journal also lists the
+// node's other disks, which are added to `peers`. Disks that may have missed deletions are added to
+// `stale` too.
 void read_versions_and_peers(const JournalTable& journal, const Regions::Space& space,
                              std::set<std::string>* peers, std::set<std::string>* stale) {
   for (const auto& [key, value] : journal) {
@@ -117,7 +119,8 @@ std::vector<Disks::Restoring> Disks::begin_restore(
     const std::vector<std::optional<JournalTable>>& heads, const Regions::Space& space) {
   std::vector<Restoring> outcomes(size());
   std::vector<const JournalTable*> journals(size());
-  // This set collects all known disks, so that note_peers() can mark the missing ones as stale.
+  // `absent` collects every disk that the journals mention, even disks that are present.
+  // note_peers() later works out which ones are really missing.
   std::set<std::string> absent;
   std::set<std::string> stale;
   unjournaled_ = std::ranges::none_of(heads, &std::optional<JournalTable>::has_value);

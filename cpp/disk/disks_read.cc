@@ -17,11 +17,12 @@ constexpr Nanos kLook = 50 * kMillisecond;  // A waiting read checks for cancell
 // request of up to this size.
 constexpr uint64_t kJoinedMax = uint64_t{512} << 10;
 
-// If a read's destination is split into ranges that average less than this size, the read uses a
-// bounce buffer. One read plus a copy is cheaper than many small reads.
+// A block's destination may consist of many memory ranges, and each range needs its own disk read.
+// If the average range is below kDirectBytesMin, it is cheaper to read once into a bounce buffer
+// and copy.
 constexpr uint64_t kDirectBytesMin = uint64_t{128} << 10;
-// Reads are submitted as soon as they add up to this many bytes. The disk can then work while
-// memory for the next blocks is allocated, which may be slow.
+// Allocating memory for the blocks can be slow. Reads are therefore submitted in batches of about
+// kStartedAtOnce bytes, so that the disk works while the next batch is allocated.
 constexpr uint64_t kStartedAtOnce = uint64_t{2} << 20;
 
 using Result = TierReader::Result;
@@ -244,7 +245,7 @@ class DiskRead {
   const TierReader& reader_;
   Landing landing_;
   const std::shared_ptr<Arrivals> arrivals_ = std::make_shared<Arrivals>();
-  size_t next_ = 0;  // `next_` is the index of the first block that has not been prepared yet.
+  size_t next_ = 0;  // `next_` is the index in `wanted_` of the next block to start reading.
   std::vector<bool> taken_ = std::vector<bool>(wanted_.size());
   // in_flight_[i] is the number of bytes that this call is reading from disk i.
   std::vector<uint64_t> in_flight_ = std::vector<uint64_t>(disks_.size());

@@ -21,8 +21,8 @@ struct DiskPlace {
   // access cancels its eviction.
   enum class Fate : uint8_t {
     kGone,
-    kRetained,  // The block stays when its region is reused.
-    kVictim,    // The block is evicted when its region is reused.
+    kRetained,  // The block has not been chosen for eviction.
+    kVictim,    // The block has been chosen for eviction, but stays until its space is needed.
     kLeaving    // The block's eviction is being written to the journal.
   };
   bool live() const { return fate != Fate::kGone; }
@@ -31,12 +31,13 @@ struct DiskPlace {
   BlockKey key;
   const std::string* space = nullptr;
   Stamp used = 0;
-  // `generation` identifies which filling of the region added this block.
+  // `generation` is the value that DiskRegion::generation had when this block was added.
   uint64_t generation = 0;
   uint64_t part_bytes = 0;
   uint32_t version = 0, length = 0, offset = 0;
   uint32_t tail = 0, num_parts = 0, text_bytes = 0;
-  // This is the block's index in its LRU heap (reuse_order.h). It is valid only in state kRetained.
+  // `heap_index` is the block's index in its LRU heap (reuse_order.h). The index is valid only
+  // while `fate` is kRetained.
   uint32_t heap_index = 0;
   uint8_t replicas = 1;
   bool kept : 1 = false;
@@ -52,7 +53,8 @@ struct DiskRegion {
     kWriting,
     kKept,  // All of the region's blocks are on disk.
     kLost,  // The new blocks could not be written.
-    // The region is waiting for its evictions to be written to the journal.
+    // Blocks are being evicted from the region. Their space can be reused once the journal has
+    // recorded the eviction.
     kLeaving
   };
   struct Range {
@@ -88,38 +90,40 @@ struct DiskRegion {
 
   State state = State::kReady;
   uint64_t generation = 0;  // `generation` increases each time the region is reused for new blocks.
-  // The region's blocks up to this generation number have reached the disk.
+  // A block has reached the disk if its `generation` is at most `written_generation`.
   uint64_t written_generation = 0;
   uint32_t live = 0;  // `live` counts the region's readable blocks.
   std::vector<DiskPlace> places;
-  // This string holds the checksums and string keys of all blocks in the region. One large
-  // allocation is much faster than one per block, for which malloc would grow the heap in 4 KiB
-  // steps.
+  // `tails` holds the checksums and string keys of all blocks in the region. A separate allocation
+  // per block would be much slower, because malloc would grow the heap in 4 KiB steps.
   std::string tails;
-  // The region is protected from eviction for a short time, which ends when
-  // DisksCommon::last_generation reaches this value.
+  // Eviction avoids this region until DisksCommon::last_generation reaches `protected_until`. That
+  // counter serves as a clock: it ticks whenever the tier starts to fill a region.
   uint64_t protected_until = 0;
-  // This flag is set if a block's last-access time, replica count or pin has changed since the
-  // region was last journaled.
+  // `metadata_changed` is true if the journal has outdated metadata for one of these blocks, such
+  // as an old last-access time.
   bool metadata_changed = false;
-  // `has_spared` is true if a block was accessed just before its eviction, and therefore stays. The
-  // journal has already dropped the block, so it must be recorded again.
+  // An access can cancel a block's eviction after the journal has already dropped the block.
+  // `has_spared` is then set, as a reminder to add the block to the journal again.
   bool has_spared = false;
 
-  // `forgotten_by` is the journal transaction that records this region's evictions. This field and
-  // the next two are valid only in the states kLeaving and kReady.
+  // `forgotten_by` identifies the journal transaction that records this region's evictions. The
+  // blocks are erased only after that transaction is durable.
   uint64_t forgotten_by = 0;
-  uint64_t room_bytes = 0;  // `room_bytes` estimates the space available for new blocks.
-  // If `packed_for` is nonzero, the region must be compacted to fit a block of this size.
+  // While the region waits to be filled, `room_bytes` estimates its space for new blocks.
+  uint64_t room_bytes = 0;
+  // A region is compacted when its gaps are all too small for a new block. During compaction,
+  // `packed_for` is the new block's size. Otherwise it is 0.
   uint64_t packed_for = 0;
 
-  // The remaining fields are valid in the states kFilling and kWriting. `memory` is the write
-  // buffer, and has the same layout as the region on disk.
+  // `memory` is the write buffer, which has the same layout as the region on disk. The buffer and
+  // the fields below are used for filling and writing the region.
   std::shared_ptr<DiskMemory> memory;
   Gaps gaps;
   // The listed ranges still have to be written. Adjacent blocks are merged into one range.
   std::vector<Range> unwritten;
-  uint32_t next_position = 0;  // The search for an unused entry of `places` resumes at this index.
+  // reserve() starts at index `next_position` when it searches `places` for an unused element.
+  uint32_t next_position = 0;
   // `open` counts the blocks that are reserved but not yet committed or aborted.
   uint32_t open = 0;
 };

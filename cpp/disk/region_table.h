@@ -15,8 +15,8 @@ namespace kvstore {
 // StampClock converts last-access times to and from wall-clock time, so that they survive a
 // restart.
 struct StampClock {
-  // `batch` is the node's logical time, and `wall` is the same instant in wall-clock microseconds.
-  // If both are 0, last-access times are not saved.
+  // `batch` and `wall` are the same instant on two clocks: the node's LRU clock, and the wall clock
+  // in microseconds. If both are 0, last-access times are not saved.
   uint64_t batch = 0, wall = 0;
 };
 
@@ -28,7 +28,8 @@ struct RegionTable {
   };
   uint64_t generation = 0;
   std::vector<Line> lines;
-  // This list owns the namespace digests that the decoded block records point to.
+  // After decode(), each block's `record.space` points to a namespace digest. `spaces` owns those
+  // strings.
   std::deque<std::string> spaces;
 
   std::string encode() const;
@@ -37,8 +38,8 @@ struct RegionTable {
   // Serializes the metadata that can change after a region is written: last-access times,
   // replication factors and persistent pins.
   std::string encode_metadata(const StampClock& clock) const;
-  // Loads metadata that encode_metadata() has serialized. Metadata for an older version of the region
-  // is ignored.
+  // Loads metadata that encode_metadata() has serialized. Metadata for an older version of the
+  // region is ignored.
   void decode_metadata(std::string_view bytes, const StampClock& clock);
 };
 

@@ -10,17 +10,17 @@ namespace kvstore {
 namespace {
 
 constexpr uint32_t kNoRegion = UINT32_MAX;
-// This constant limits the write buffers per disk. A region needs one while it is filled or
-// written.
+// kInMemoryMax is the base limit on a disk's write buffers. Each buffer holds one region of the
+// file until that region has been written.
 constexpr uint32_t kInMemoryMax = 3;
 // A region is written in pieces of this size, so that reads and journal writes do not queue behind
 // a whole region.
 constexpr uint64_t kWritePiece = uint64_t{4} << 20;
 constexpr uint64_t kWrittenAtOnce = 2 * kWritePiece;
-// Background eviction prepares at most this many regions for future writes.
+// Background eviction pauses once it has made room in kRegionsAheadMax regions of a disk.
 constexpr size_t kRegionsAheadMax = 8;
-// A region that is too full for a large block stays open for smaller ones, as long as 1/16 of its
-// space is usable.
+// A write buffer may be too full for a large block, but still fit smaller ones. Its flush is
+// postponed if smaller blocks could fill at least 1/16 of the buffer.
 constexpr uint64_t kSetAsideShare = 16;
 
 }  // namespace
@@ -116,8 +116,8 @@ std::optional<Regions::Room> Regions::take_room(uint32_t number, uint64_t length
               region.memory};
 }
 
-// Returns whether the disk has reached its limit on write buffers. The limit grows with the number
-// of active write streams, because each needs its own buffer.
+// Returns whether the disk has reached its limit on write buffers. Tenants with an SSD quota fill
+// separate buffers, so the limit grows while several of them are writing.
 bool Regions::writes_enough() const {
   const auto idle = std::ranges::count(std::span(filling_).first(kStreamsMax), kNoRegion);
   return num_in_memory_ + 1 >=
@@ -131,7 +131,8 @@ uint64_t Regions::smallest_block() const {
 
 bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   while (!ready_.empty() && !writes_enough()) {
-    common_->want_work();  // The tier's background thread may have to free another region.
+    // This call uses up free space, so wake the background thread to evict more blocks.
+    common_->want_work();
     const uint32_t number = ready_.front();
     Region& region = regions_[number];
     Region::Gaps gaps = region.find_gaps(file_->region_bytes(), false);
@@ -159,8 +160,9 @@ bool Regions::begin_region(uint32_t stream, uint64_t block_bytes) {
   return false;
 }
 
-// Handles a region that has no room for the next block. If it still has room for smaller blocks,
-// which hybrid models produce, it stays open. Otherwise it is written to disk.
+// Runs when the next block does not fit into the current write buffer. Normally the buffer is then
+// flushed. But hybrid models mix block sizes, so a buffer with enough space left is kept for
+// smaller blocks.
 void Regions::set_aside(uint32_t stream, Requests* out) {
   if (filling_[stream] == kNoRegion) return;
   if (filling_[kSetAside] != kNoRegion) end_region(kSetAside, out);
@@ -301,7 +303,8 @@ void Regions::written(const Writing& writing) {
   ready_.push_back(writing.region);
 }
 
-// Makes a region a candidate for reuse, ranked by how much of its free space can hold whole blocks.
+// Makes the region a candidate for eviction. Regions with more reclaimable space are chosen first.
+// The space is rounded down to a multiple of `block_bytes`.
 void Regions::keep(uint32_t number, uint64_t block_bytes) {
   Region& region = regions_[number];
   if (region.live == 0) return begin_leaving(number);
@@ -380,7 +383,8 @@ void Regions::classify(DiskRef ref, EvictionClass eviction_class) {
   const Place* const found = place(ref);
   if (found == nullptr || found->eviction_class == eviction_class) return;
   if (found->fate != Place::Fate::kRetained && eviction_class == EvictionClass::kEvictFirst) {
-    // Store the eviction hint directly, because retain() would also cancel a pending eviction.
+    // The block is already chosen for eviction. Calling retain() would cancel that, so set the
+    // field directly.
     regions_[ref.region].places[ref.position].eviction_class = eviction_class;
   } else {
     order_.retain({ref.region, ref.position}, found->used, eviction_class);
@@ -487,8 +491,8 @@ void Regions::make_ready(uint32_t number) {
   const std::lock_guard lock(mutex_);
   Region& region = regions_[number];
   if (region.packed_for != 0) {
-    // Compaction failed, for example because the SSD write budget is spent. Evict more blocks
-    // instead, to make a large enough gap.
+    // A new block needs a larger gap, but compacting the region has failed. For example, the SSD
+    // write budget may be spent. Make the gap by marking more blocks for eviction.
     order_.force_gap(number, region.packed_for);
     region.packed_for = 0;
     is_packing_ = false;

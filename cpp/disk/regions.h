@@ -2,19 +2,19 @@
 // regions of equal size. Reusing a region evicts only some of its blocks (see reuse_order.h), and
 // new blocks are written into the gaps.
 //
-// A region cycles through these states:
-//   1. Ready: its gaps are available.
+// Each region of the file cycles through these states:
+//   1. Ready: its free space can take new blocks.
 //   2. Filling: new blocks are collected in a write buffer.
 //   3. Writing: the buffer is being written.
 //   4. Kept: all of its blocks are on disk.
-//   5. Leaving: its victims are deleted from the journal, and then evicted.
+//   5. Leaving: some of its blocks are being evicted to make room.
 //
 // To add a block, call reserve(), copy the bytes, and call commit() or abort(). A committed block
 // is readable, from the write buffer or the disk, until erase().
 //
-// Block metadata is saved in a key-value journal (kvstore/journal.py), so that blocks survive a
-// restart. A deletion waits for the journal write, so that a crash cannot undo it. Adding a block
-// does not wait, unless another block must be evicted first.
+// Each disk has a key-value journal (kvstore/journal.py) that lists its blocks, so that a restart
+// can restore them. Deleting or evicting a block waits for the journal write, so that a crash
+// cannot bring the block back. Adding a block to free space does not wait.
 //
 // Threads: the class is thread-safe. Its mutex is taken after the node's locks, and is never held
 // during disk I/O.
@@ -44,14 +44,15 @@
 
 namespace kvstore {
 
-// A journal transaction that takes longer than this counts as hung. Callers stop waiting for it,
-// and the disk stays offline until it completes.
+// A journal write counts as hung after kJournalTimeout. Callers then stop waiting, and the disk
+// goes offline until the write completes.
 inline constexpr Nanos kJournalTimeout = 8'000 * kMillisecond;
 
-// Eviction runs ahead of demand, and keeps up to this many regions' worth of each disk free.
+// Background eviction frees space before writes need it. kFreeAhead is roughly how much space it
+// keeps free on each disk, measured in regions.
 inline constexpr size_t kFreeAhead = 2;
-// Each tenant's blocks go to a "write stream", which fills its own regions. There are at most this
-// many streams.
+// A "write stream" is a group of blocks that are stored together on disk. Tenants without an SSD
+// quota share stream 0. Tenants with a quota are spread over the other streams.
 inline constexpr uint32_t kStreamsMax = 16;
 
 // A DiskRef identifies a block on the SSD tier, and stays valid until the block is erased.
@@ -87,10 +88,11 @@ struct DiskUsage {
   uint64_t read_bytes = 0;
   // `passed_over` counts the evicted DRAM blocks that were dropped because the disks were busy.
   uint64_t passed_over = 0;
-  // `refused` counts the blocks that the admission policy rejected, or that were too large.
+  // `refused` counts the blocks that the tier has rejected. The cause can be the block's size, the
+  // admission policy, or the SSD write budget.
   uint64_t refused = 0;
   uint64_t errors = 0;
-  uint64_t open_s = 0;  // The tier has been open for this many seconds.
+  uint64_t open_s = 0;  // `open_s` is the SSD tier's uptime in seconds.
   uint64_t disks = 0;
   // `disks_off` counts the disks that have failed or were missing at startup.
   uint64_t disks_off = 0;
@@ -135,8 +137,9 @@ class Regions {
     std::span<uint8_t> memory;
     std::shared_ptr<DiskMemory> owner;
   };
-  // Reserves space for a block, opening a new region only if `may_begin` is set. Returns nullopt on
-  // failure, and sets `*later` if the disk is only busy.
+  // Reserves write-buffer space for a block, or returns nullopt. `may_begin` allows the call to
+  // move on to a new region of the disk. If the disk is too busy for that, the call sets `*later`
+  // to suggest a retry.
   // REQUIRES: the block is no larger than a region.
   std::optional<Room> reserve(uint64_t length, uint32_t stream, bool may_begin, bool* later);
   // Makes a reserved block readable. If memory runs out, it aborts the block and returns false.
@@ -144,8 +147,10 @@ class Regions {
   void abort(DiskRef ref);
   // Returns how much the disk can still store without evicting, or 0 while it is offline.
   uint64_t free_bytes() const;
-  bool behind() const;  // Returns whether the disk is too backlogged to start another region.
-  void end_filling();   // Starts writing all partly filled regions.
+  // Returns whether the disk is backlogged: it has run out of write buffers, or is waiting for
+  // eviction to free space.
+  bool behind() const;
+  void end_filling();                 // Starts writing all partly filled regions.
   void wait_written(Nanos deadline);  // Waits until all started writes are done and journaled.
 
   // ---- read
@@ -153,8 +158,8 @@ class Regions {
   void hold_back();
   void go_on();
   void close();
-  // Takes the disk offline permanently, because it has no journal. Pass `keep_lock` if
-  // void_blocks() may still need to write to the file.
+  // Takes the disk offline for good, because it has no journal. Pass `keep_lock` to keep the data
+  // file locked, so that void_blocks() can still write to it.
   void leave_out(bool keep_lock);
   bool void_blocks();  // Invalidates the file header, so that the next start empties the disk.
   bool holds(DiskRef ref, const BlockKey& key, const std::string* space, uint32_t version) const;
@@ -166,13 +171,15 @@ class Regions {
   // Neither value ever decreases.
   RecordUse touch(DiskRef ref, Stamp used, uint8_t replicas);
   void classify(DiskRef ref, EvictionClass eviction_class);
-  // Protects the block's region from eviction for a short time.
+  // Makes eviction avoid the block's region for a while. Eviction still uses the region if it finds
+  // no good alternative.
   void protect(DiskRef ref);
-  // Sets or clears the block's persistent pin, which protects it from eviction across restarts.
-  // journal_changed_metadata() later journals the change.
+  // Sets whether the node should pin this block again after a restart. Call
+  // journal_changed_metadata() afterwards to save the change.
   void set_kept(DiskRef ref, bool kept);
-  // A Source says where to read a block: from a write buffer (`memory`), or from the region at file
-  // position `offset`. If neither is set, the block cannot be read.
+  // A Source says where a block can be read. `memory` is set while the block is in a write buffer.
+  // Otherwise, `offset` is where the block's region starts in the file. Both are empty for an
+  // unreadable block.
   struct Source {
     std::shared_ptr<DiskMemory> memory;
     std::optional<uint64_t> offset;
@@ -183,8 +190,8 @@ class Regions {
   void count_read(uint64_t bytes, int error);
 
   // ---- eviction and removal
-  // Erases a block and returns its length, or 0 if it was already gone. Pass `already_journaled` if another
-  // journal entry already covers the removal.
+  // Erases a block and returns its length, or 0 if it was already gone. The call also queues a
+  // journal entry for the deletion. Pass `already_journaled` to skip that entry.
   int64_t erase(DiskRef ref, bool already_journaled = false);
   // This struct lists the blocks to drop from a region, either because they were chosen for
   // eviction or because writing them has failed.
@@ -200,8 +207,8 @@ class Regions {
   bool is_leaving(DiskRef ref) const;
   // Returns the blocks that compaction must move, or nothing if the region needs no compaction.
   std::vector<DiskFound> blocks_to_pack(uint32_t region) const;
-  // Writes a compacted region from `memory` to disk, and then makes it available for new blocks.
-  // `blocks` lists the moved blocks with their new offsets.
+  // Writes a region back to disk after compaction has moved its blocks together in `memory`.
+  // `blocks` gives their new offsets. The region accepts new blocks once the write completes.
   void write_packed(std::span<const DiskFound> blocks, std::shared_ptr<DiskMemory> memory,
                     uint32_t bytes);
   Stamp next_victim() const { return next_victim_.load(std::memory_order_relaxed); }
@@ -227,24 +234,26 @@ class Regions {
   // wait for this entry too.
   uint64_t note(std::string key, std::string value);
   uint64_t last_journaled() const;  // Returns the number of the last durable transaction.
-  // Journals the last-access times and pins of every region in which they have changed.
+  // Queues journal updates for blocks whose metadata has changed, such as their last-access time.
   void journal_changed_metadata();
   void note_version(const std::string& digest, const std::atomic<uint32_t>& version);
-  // Waits until all block deletions so far are journaled, or all changes if `all` is set. Returns
-  // false on timeout, or if the `given_up` callback cancels the wait.
+  // Waits until the journal has saved all block deletions so far. With `all`, it waits for every
+  // other change too. Returns false if the wait times out or the `given_up` callback cancels it.
   bool wait_journaled(Nanos deadline, bool all = false, const std::function<bool()>& given_up = {});
-  // To start with an empty disk, call begin_empty(). To keep its blocks, call begin_restore(),
-  // restore() and end_restore() instead. Restored blocks keep their file offsets, even if the
-  // region size has changed.
+  // At startup, call begin_empty() to discard the blocks on the disk. To keep them, call
+  // begin_restore(), restore() and end_restore() instead.
   void begin_empty(uint64_t last_number, bool new_id);
-  // Starts restoring the disk, given the disk-wide metadata from its journal. Returns a batch size
-  // N. Pass regions 0 to N-1 to one restore() call, the next N to another, and so on.
+  // Starts restoring the disk's blocks. `head` is the disk's metadata from the journal. Returns how
+  // many regions to pass to each restore() call. For example, 4 means regions 0-3 in one call and
+  // 4-7 in the next.
   uint64_t begin_restore(const JournalTable& head);
-  // This callback looks up a namespace by digest and version. Version 0 matches any version.
+  // This callback opens the namespace with the given digest, or returns null. If `version` is
+  // nonzero, the callback also advances the namespace to that version.
   using Space = std::function<const std::string*(const std::string& digest, uint32_t version)>;
   // This callback adds a restored block to the node's index, or returns false to drop the block.
   using Know = std::function<bool(DiskRef, const BlockRecord&)>;
-  // Several threads may call restore() at once.
+  // Restores blocks from the journal entries in `lines`. No data moves on disk, even if the region
+  // size has changed. Several threads may call restore() at once.
   void restore(const RegionLines& lines, const Space& space, const Know& know);
   void end_restore();
 
@@ -262,7 +271,9 @@ class Regions {
   // This struct describes how the disk was divided into regions before this restart.
   struct Cut {
     uint64_t region_bytes = 0;
-    uint32_t in_turn = 1;  // kvstore 0.1 striped the regions over this many files.
+    // kvstore 0.1 numbered its regions round-robin across all disks. For a journal from that
+    // release, `in_turn` is the number of disks. Otherwise it is 1.
+    uint32_t in_turn = 1;
     // `differs` is true if the region layout has changed since the journal was written.
     bool differs = false;
   };
@@ -287,8 +298,8 @@ class Regions {
     int error = 0;
   };
 
-  // REQUIRES: mutex_ is held for all methods from here to note_change(). Those with an `out`
-  // parameter add I/O requests to it, which the caller starts after unlocking.
+  // REQUIRES: mutex_ is held for all methods from here to note_change(). These methods do no I/O.
+  // They append their requests to `out`, and the caller submits the requests after unlocking.
   bool writes_enough() const;  // Returns whether the limit on write buffers has been reached.
   std::optional<Room> take_room(uint32_t number, uint64_t length);
   // Returns the on-disk size of the smallest block that was added recently.
@@ -319,7 +330,7 @@ class Regions {
 
   void piece_written(const std::shared_ptr<Writing>& writing, uint64_t bytes, int error);
   void probed(int error);
-  // Returns the time since which pending I/O has made no progress, or kNever if no I/O is pending.
+  // Returns when the disk last made progress on its pending I/O, or kNever if no I/O is pending.
   Nanos silent_since() const;
   void restore_region(uint32_t number, const RegionTable& table);
 
@@ -331,7 +342,7 @@ class Regions {
   const bool journal_;
   std::atomic<bool> on_{true};
   std::atomic<Stamp> next_victim_{0};
-  // This is the region layout from before the restart. Only begin_restore() modifies it.
+  // `restored_cut_` is the disk's layout before the restart. Only begin_restore() modifies it.
   Cut restored_cut_;
 
   mutable std::mutex mutex_;
@@ -339,22 +350,24 @@ class Regions {
   std::vector<Region> regions_;
   ReuseOrder order_{regions_, file_->region_bytes()};
   std::deque<uint32_t> ready_;
-  // Regions wait here for their blocks to be evicted, in FIFO order. A region whose write has
-  // failed goes to the front.
+  // `leaving_` is a FIFO queue of the regions that have blocks to evict. After a failed write, the
+  // affected region jumps to the front.
   std::deque<uint32_t> leaving_;
   // `room_bytes_` is the total free space of the regions in ready_ and leaving_.
   uint64_t room_bytes_ = 0;
-  // filling_[s] is the region that write stream s is filling. filling_[kSetAside] is a region that
-  // had no room for a large block, but stays open for smaller blocks.
+  // A region that is too full for a large block may still fit smaller ones. filling_[kSetAside]
+  // holds one such region, so that its space is not wasted.
   static constexpr uint32_t kSetAside = kStreamsMax;
+  // Each group of tenants (a "stream") writes to its own region. filling_[stream] is that region.
   std::array<uint32_t, kStreamsMax + 1> filling_;
-  // A region that stays open for small blocks still belongs to one write stream. This is that
-  // stream's number.
+  // `set_aside_by_` identifies the group of tenants that was writing to filling_[kSetAside]. Only
+  // that group may use the space left there.
   uint32_t set_aside_by_ = 0;
-  // This array holds the smallest block size seen while filling the current region (index 0) and
-  // the previous one (index 1).
+  // `smallest_` tracks the smallest recent block size, which decides whether a gap is worth using.
+  // Index 0 covers the region being filled, and index 1 covers the previous region.
   std::array<uint64_t, 2> smallest_{UINT64_MAX, UINT64_MAX};
-  // If nonzero, a block of this size is waiting for eviction to open a large enough gap.
+  // When a new block fits into no gap, `waiting_bytes_` remembers its size. The next eviction then
+  // tries to free a gap that large.
   uint64_t waiting_bytes_ = 0;
   // This flag is set when the first new block arrives. Eviction does not start before then.
   bool is_in_use_ = false;
@@ -365,15 +378,16 @@ class Regions {
   uint32_t num_unused_ = 0;  // `num_unused_` counts the regions that have never been written.
   std::vector<JournalChange> changes_;
   std::vector<std::string> words_;
-  // This is the number of the last transaction that was handed to the journal.
+  // `taken_` is the sequence number of the last journal transaction that next_batch() returned.
   uint64_t taken_ = 0;
   Nanos taken_at_ = 0;
-  // All block deletions so far are durable once this journal transaction completes.
+  // `going_` is the sequence number of the journal transaction that wait_journaled() waits for.
+  // Once that transaction is durable, so are all block deletions.
   uint64_t going_ = 0;
   uint64_t journaled_ = 0;
   unsigned failed_reads_ = 0;
-  // This flag is set if the pending journal changes list newly written blocks. The data file must
-  // then be synced before the changes are journaled.
+  // `names_region_` is true if the next journal transaction lists newly written blocks. Their data
+  // may still be in the disk's volatile cache, so next_batch() syncs the file first.
   bool names_region_ = false;
   bool left_out_ = false;
   bool probing_ = false;
