@@ -1,4 +1,4 @@
-// The Pool methods in this file support the compactor, which frees a frame by moving its blocks
+// These Pool methods support compaction, which empties a 2 MiB frame of memory by moving its blocks
 // elsewhere (node/compactor.h).
 #include <algorithm>
 
@@ -23,8 +23,8 @@ Pool::Holes Pool::holes() const {
   return holes;
 }
 
-// Only frames in which a block was recently freed are searched, because scanning a large pool is
-// too slow.
+// Finds some partly filled 2 MiB frames, emptiest first. Scanning a large pool would be too slow,
+// so this looks only at the start of the free lists.
 std::vector<uint32_t> Pool::frames_with_holes(SizeClass size_class) const {
   constexpr size_t kFramesMax = 16, kSlotsMax = 1024;
   const std::lock_guard lock(mutex_);
@@ -62,8 +62,8 @@ std::vector<SlotId> Pool::take_holes(uint32_t frame, SizeClass size_class) {
   Frame& record = frames_[frame];
   if (record.kind != FrameKind::kCut || record.size_class != size_class || record.num_taken == 0)
     return taken;
-  // Take the empty frames away from their size classes, so that compaction does not move blocks
-  // into them. That would only swap one empty frame for another.
+  // Moving blocks into an empty 2 MiB frame would gain nothing: it would free one frame and fill
+  // another. So take the slots of empty frames off the free lists first.
   while (idle_.size > 0) break_frame(idle_.head);
   if (size_class == kLargeClass) {
     while (!free_large_.empty()) break_large(free_large_.begin()->second.head);

@@ -56,8 +56,6 @@ PrivateSlab::PrivateSlab(size_t bytes)
 
 PrivateSlab::~PrivateSlab() { munmap(mapping_, bytes_ + kBytes); }
 
-// Reserved huge pages are tried before free memory is checked, because the kernel does not count
-// them as available memory.
 std::unique_ptr<Segment> Segment::create(const Options& options, std::string* error) {
   if (options.bytes > uint64_t{UINT32_MAX / 2} * kFrameBytes) {
     *error = "a pool of " + mib_text(options.bytes) + " is beyond the limit of 4 PiB";
@@ -67,6 +65,8 @@ std::unique_ptr<Segment> Segment::create(const Options& options, std::string* er
   const Pages pages = host.transparent_huge_pages() ? Pages::kTransparentHuge : Pages::kOrdinary;
   if (options.kept_fd >= 0)
     return create(options, is_hugetlb(options.kept_fd) ? Pages::kReservedHuge : pages, error);
+  // Try reserved huge pages before checking the available memory. The kernel does not count them as
+  // available, so a host that looks full may still have enough.
   std::string why_not_huge;
   if (options.huge_pages != "off") {
     if (auto segment = create(options, Pages::kReservedHuge, &why_not_huge)) return segment;
@@ -171,8 +171,7 @@ bool Segment::keep_file(std::string* error) {
 
 bool Segment::map_data(std::string* error) {
   const uint64_t bytes = this->bytes();
-  // The address range is reserved with one extra frame, so that the pool can be aligned to huge
-  // pages.
+  // Reserve an extra 2 MiB of address space, so that the pool can start on a huge page boundary.
   reservation_bytes_ = bytes + kFrameBytes;
   reservation_ = mmap(nullptr, reservation_bytes_, PROT_NONE,
                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);

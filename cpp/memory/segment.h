@@ -40,23 +40,23 @@ static_assert(sizeof(SlotHeader) == 64);
 // file size.
 struct SegmentTail {
   LivenessWord liveness;
-  // `num_needs` is a reference count on the pool's memory. When the node dies, clients free that
-  // memory at once if the count is zero. Any read still in progress then fails.
+  // `num_needs` is a reference count on the node's shared memory. If the node dies while the count
+  // is zero, its local clients free that memory at once. Reads in progress then fail.
   //
-  // Clients hold a reference while they have a leased prefix hit or a zero-copy view, so that the
-  // data outlives the node. The node itself holds one if it serves older clients, shuts down
-  // cleanly or does a warm restart.
+  // Some data must stay readable even if the node dies. The node therefore increments `num_needs`
+  // for each leased prefix hit and each zero-copy read. It also does so for an older client, a
+  // clean shutdown or a warm restart.
   //
-  // A pool on reserved huge pages is never freed early, because a client that touched a freed huge
-  // page could get SIGBUS.
+  // A client that touches a freed huge page can get SIGBUS. A node that uses reserved huge pages
+  // therefore keeps `num_needs` above zero, so that clients never free them.
   std::atomic<uint32_t> num_needs;
 };
 
 class Segment {
  public:
   struct Options {
-    uint64_t bytes = 0;        // The size is rounded up to whole 2 MiB frames.
-    bool lock_memory = false;  // With `lock_memory`, each frame is mlock()ed as it is populated.
+    uint64_t bytes = 0;        // The pool's size is `bytes`, rounded up to a multiple of 2 MiB.
+    bool lock_memory = false;  // If true, the memory is locked with mlock() as it is faulted in.
     // If this is set, the pool grows on demand, so `bytes` may exceed the memory available now.
     bool grow = false;
     // The value is "on", "off" or "auto". With "auto", reserved huge pages are used if there are
@@ -77,12 +77,13 @@ class Segment {
   Segment(const Segment&) = delete;
   Segment& operator=(const Segment&) = delete;
 
-  // Backs frames [first, first + count) with memory, or returns false and sets `error`. The call
-  // may change the CPU affinity of the calling thread and of the `helpers` threads.
+  // Faults in `count` frames of 2 MiB each, starting at frame `first`. On failure, returns false
+  // and sets `error`. The call may change the CPU affinity of the caller and of the `helpers`
+  // threads.
   bool populate(uint32_t first, uint32_t count, Copier& helpers, std::string* error);
   unsigned populating_threads() const;  // Returns a suitable thread count for populate().
-  // While populating the pool, call shortage() at intervals of this many frames. Without that
-  // check, running out of memory would trigger the OOM killer.
+  // Faulting in more memory than the host has would trigger the OOM killer. Callers must therefore
+  // check shortage() after every kFramesPerCheck frames (2 MiB each).
   static constexpr uint32_t kFramesPerCheck = 16;
   std::string shortage() const;
 
@@ -126,8 +127,9 @@ class Segment {
   int header_fd_ = -1;
 };
 
-// Calls use(part_index, piece, is_last_piece_of_part) for each contiguous piece in bytes [first,
-// end) of a block. Pieces are also split at checksum boundaries.
+// Calls `use` for each contiguous piece of a block's byte range [first, end). The block has one
+// checksum per `part_bytes` bytes, and a piece never spans two checksums. `use` receives the
+// checksum's index, the piece, and whether this is that checksum's last piece.
 template <class Use>
 void for_each_piece(uint8_t* segment, std::span<const Extent> extents, uint64_t first, uint64_t end,
                     uint64_t part_bytes, Use&& use) {

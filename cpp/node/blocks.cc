@@ -114,8 +114,6 @@ std::vector<Listed> Blocks::list(const Namespace& space) const {
   return listed;
 }
 
-// A resync sends the master a full list of a stripe's blocks. Changes made while the list is built
-// are not lost: the next call returns them.
 std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   constexpr size_t kResyncKeys = size_t{1} << 16;
   std::vector<StripeChanges> all;
@@ -131,6 +129,8 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
       *has_more = true;
     }
     if (changes.whole) {
+      // The master needs a full list of the blocks in this part of the table. Blocks may change
+      // during the scan, but the next call reports those changes.
       table.scan(number, nullptr, true, [&](const BlockTable::Scanned& one) {
         changes.events.push_back({one.key, one.tier});
       });
@@ -142,8 +142,6 @@ std::vector<StripeChanges> Blocks::take_changes(size_t master, bool* has_more) {
   return all;
 }
 
-// The eviction age is how long an unused block survives on this node. It includes the time on SSD
-// only if every block evicted from DRAM is written there.
 NodeLoad Blocks::load(Nanos now) const {
   if (!clock.timed()) return {};
   const Stamp victim = victims.next_stamp(BatchClock::at(now));
@@ -152,6 +150,8 @@ NodeLoad Blocks::load(Nanos now) const {
   load.free_bytes = free_bytes();
   if (tier.online && tier_index.tier()->free_bytes() == 0)
     load.ssd_age = clock.age_of(tier.next_victim, now);
+  // `eviction_age` is how long an unused block survives on this node. If the SSD accepts every
+  // block that DRAM evicts, then a block survives until the SSD evicts it too.
   if (tier.admits_all) load.eviction_age = std::max(load.eviction_age, load.ssd_age);
   load.excess_bytes = quotas.excess_bytes();
   return load;
@@ -167,11 +167,10 @@ uint64_t Blocks::mean_block_bytes() const {
   return blocks == 0 ? 0 : pool_.taken_bytes() / blocks;
 }
 
-// Returns how many bytes can be put before the node loses a block that the eviction plan wants to
-// keep.
 uint64_t Blocks::spare_bytes(Nanos now) const {
-  // There is no limit if evicted blocks move to an SSD. There is also none while old, unwanted
-  // blocks remain and no quota restricts their eviction.
+  // Spare space counts as unlimited while eviction loses nothing of value. That is true if an SSD
+  // takes the evicted blocks. It is also true while old, unwanted blocks are left to evict,
+  // provided that quotas do not force other victims.
   const bool bounded = planned.is_active(BatchClock::at(now)) && tier_index.tier() == nullptr &&
                        (planned.oldest_overdue() == kNoStamp || quotas.binds());
   return bounded ? evictor.spare_bytes() : NodeLoad::kUnbounded;

@@ -36,16 +36,20 @@ class Blocks {
   // Records that a put found no space for this block, so that a later miss can be explained.
   void note_refusal(const BlockKey& key, const Namespace& space);
   std::vector<Listed> list(const Namespace& space) const;
-  // Returns the changes not yet reported to this master. The first call starts a full resync, which
-  // may take several calls; `*has_more` is true until the last of them.
+  // Returns the block changes that this master has not been told about. A new master first gets a
+  // list of all blocks. That list may take several calls, and `*has_more` is true until it is
+  // complete.
   std::vector<StripeChanges> take_changes(size_t master, bool* has_more);
   NodeLoad load(Nanos now) const;
-  // free_bytes() and spare_bytes() compute the NodeLoad fields of the same names.
+  // Returns the free space in DRAM and on SSD. An SSD with a limited write rate is not counted.
   uint64_t free_bytes() const;
+  // Returns how many more bytes the node can store without losing a block that the adaptive
+  // eviction policy wants to keep.
   uint64_t spare_bytes(Nanos now) const;
   uint64_t mean_block_bytes() const;  // The mean covers only the blocks in DRAM.
-  // Describes the first inconsistency between the components, or returns an empty string. `grants`
-  // and `leases` are the sessions' totals. The result is reliable only while the node is idle.
+  // Checks the node's bookkeeping, and returns the first error or an empty string. The caller
+  // passes its own counts of reserved slots (`grants`) and of read leases. The result is reliable
+  // only while the node is idle.
   std::string audit(uint64_t grants, uint64_t leases) const;
 
   BatchClock clock;

@@ -13,7 +13,8 @@ namespace kvstore {
 
 struct StripeChanges {
   uint32_t stripe = 0;
-  bool whole = false;  // True for a resync, in which `events` lists every block of the stripe.
+  // If true, `events` is a full snapshot of this part of the block table, not a list of changes.
+  bool whole = false;
   StripeItems<BlockEvent> events;
   StripeItems<EvictionRecord> eviction_records{};
 };
@@ -44,14 +45,16 @@ class ChangeLog {
   bool is_synced(const LockedStripe& stripe, size_t master) const {
     return logs_[stripe][master].synced;
   }
-  // Returns and resets a stripe's unreported changes. If the result has `whole` set, the master
-  // needs a full resync, so the caller must append every block of the stripe.
+  // Removes and returns the changes queued for this master in one part of the block table. If the
+  // result has `whole` set, the master needs a full snapshot instead. The caller must then add
+  // every block of that part.
   StripeChanges take(const LockedStripe& stripe, size_t master) {
     Log& log = logs_[stripe][master];
     return {stripe->number, !std::exchange(log.synced, true), std::exchange(log.events, {}),
             std::exchange(log.eviction_records, {})};
   }
-  // Schedules a full resync for one master, or for all masters and watchers if none is given.
+  // Makes the node send its full list of blocks to `master` again. With no argument, all masters
+  // get the list, and clients that watch for changes must also start over.
   void resync(std::optional<size_t> master = std::nullopt) {
     if (!master) watches_.lose_all();
     stripes_.for_each([&](const LockedStripe& stripe) {
@@ -76,10 +79,11 @@ class ChangeLog {
   }
 
  private:
-  // A log that outgrows this limit is discarded, and the stripe is resynced instead.
+  // A queue holds at most kEventsMax unreported changes. On overflow, the node discards them and
+  // sends the master a full snapshot of that part of the block table.
   static constexpr size_t kEventsMax = 16384;
   struct Log {
-    bool synced = false;  // True if the master is up to date except for the changes in `events`.
+    bool synced = false;  // If false, the master needs a full snapshot, so `events` stays empty.
     StripeItems<BlockEvent> events;
     StripeItems<EvictionRecord> eviction_records;
   };

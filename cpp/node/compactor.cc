@@ -3,7 +3,8 @@
 namespace kvstore {
 namespace {
 
-// Withholds a frame's free slots while the frame is being emptied, so that no put refills them.
+// While compaction empties a 2 MiB frame, a put could fill it again. WithheldSlots prevents that by
+// keeping the frame's empty slots allocated until compaction ends.
 struct WithheldSlots {
   ~WithheldSlots() {
     for (const SlotId slot : slots) pool.free(slot);
@@ -27,8 +28,8 @@ bool Compactor::free_frame(SizeClass size_class) {
   return false;
 }
 
-// Returns whether all of a frame's blocks are idle and fit into free space elsewhere. Blocks that
-// extend beyond the frame need extra space.
+// Returns whether the blocks of one 2 MiB frame can be moved out. They must all be idle, and there
+// must be enough free space elsewhere.
 bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t hole_bytes) const {
   uint64_t outside = 0;
   for (const Pool::Occupant& occupant : occupants) {
@@ -37,6 +38,8 @@ bool Compactor::can_move(const std::vector<Pool::Occupant>& occupants, uint64_t 
     const Entry& entry = stripe->entry(id);
     if (!entry.live() || entry.slot != occupant.slot || entry.busy()) return false;
     const SlotHeader& header = stripe->header(id);
+    // A large block may lie partly outside this 2 MiB frame. The whole block must move, which takes
+    // extra free space.
     if (header.num_extents > 1 || header.offset % kFrameBytes + header.length > kFrameBytes)
       outside += header.length;
   }

@@ -1,6 +1,6 @@
-// Compactor frees a frame for another size class by moving its blocks into free slots elsewhere.
-// Quotas make this necessary: evicting one tenant's blocks leaves holes between other tenants'
-// blocks, which must stay.
+// Compactor defragments the DRAM pool. It moves all blocks out of a 2 MiB frame, so that blocks of
+// another size can use the frame. Quotas make this necessary: evicting one tenant's blocks leaves
+// only scattered holes between the blocks of other tenants.
 // Threads: any. The class has no thread of its own and never waits.
 #pragma once
 
@@ -12,8 +12,8 @@ class Compactor {
  public:
   Compactor(Segment& segment, Pool& pool, const Stripes& stripes, BlockTable& table)
       : segment_(segment), pool_(pool), stripes_(stripes), table_(table) {}
-  // Empties one frame of the size class. Returns false if the candidate frames have blocks in use,
-  // or if the class has too few free slots.
+  // Empties one 2 MiB frame of this size class by moving its blocks elsewhere. Returns false if the
+  // blocks are in use, or if too few slots are free.
   bool free_frame(SizeClass size_class);
 
  private:

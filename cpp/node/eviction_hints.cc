@@ -34,7 +34,7 @@ bool EvictionHints::classify(const BlockKey& key, std::optional<bool> retain, Sp
   for (const Namespace*& space : demoted) {
     const auto ref = tier_index_.find(stripe, {key, *space, hash});
     if (!ref) continue;
-    // A hint to retain a block also refreshes its access time, as it does in DRAM.
+    // The eviction policy wants to keep this block, so mark it as recently used on the SSD.
     if (retain == true) tier_index_.tier()->touch(*ref, stamp, 1);
     if (retain)
       tier_index_.tier()->classify(*ref,

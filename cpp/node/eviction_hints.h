@@ -1,6 +1,7 @@
-// EvictionHints applies the adaptive policy's hints to the blocks in DRAM and on SSD
-// (eviction/planned_order.h). A hint has only a key, so all namespaces are searched for the block.
-// Threads: any. REQUIRES: callers hold no stripe lock.
+// The adaptive eviction policy sends hints that say "keep this block" or "evict it first"
+// (eviction/planned_order.h). EvictionHints applies them to the blocks in DRAM and on SSD. A hint
+// names no namespace, so its key is looked up in all of them.
+// Threads: any. REQUIRES: callers hold no lock of the block table.
 #pragma once
 
 #include "eviction/planned_order.h"
@@ -16,9 +17,11 @@ class EvictionHints {
 
   void apply(const wire::EvictionPlan& plan, Nanos now);
   using Spaces = std::vector<const Namespace*>;
-  // Marks a block as retained or evict-first, and returns whether the node holds it. If `retain` is
-  // nullopt, only checks for the block. Pass the result of spaces() as `demoted`, and the hint's
-  // index in its batch as `place`.
+  // Marks a block as "keep" (`retain` is true) or "evict first" (false). With nullopt, the block is
+  // left unchanged. Returns whether the node holds the block.
+  //
+  // `demoted` lists the namespaces to search on SSD, as returned by spaces(). `place` is the key's
+  // index in the caller's batch.
   bool classify(const BlockKey& key, std::optional<bool> retain, Spaces& demoted, Nanos now,
                 size_t place);
   Spaces spaces() const;  // Returns the namespaces that have blocks on SSD.

@@ -4,13 +4,14 @@ namespace kvstore {
 namespace {
 
 // The evictor keeps some slots of each block size free, so that puts need not wait. Free slots
-// cache nothing, so by default this reserve is capped at 64 MiB, 256 slots, and 1/16 of the blocks
-// of that size.
+// cache nothing, so the default is only one free slot per 16 stored blocks. Each size gets at most
+// 256 free slots, or about 64 MiB.
 constexpr uint64_t kReserveBytes = uint64_t{64} << 20;
 constexpr uint64_t kReserveSlotsMax = 256;
 constexpr uint64_t kReserveShare = 16;
-// Background eviction spares the blocks that the eviction plan wants to keep until the free slots
-// fall to 1/4 of their target. This gives delayed eviction hints time to arrive.
+// The adaptive policy may be late in naming the blocks to evict. Background eviction waits for it,
+// rather than evict a valuable block. The wait ends when the number of free slots falls to 1/4 of
+// the target.
 constexpr uint64_t kLastReserveShare = 4;
 
 }  // namespace
@@ -44,7 +45,8 @@ std::optional<Pool::Taken> Evictor::take_slot(Tenant* tenant, uint64_t length,
 std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t length,
                                                       const EvictionLimits& limits) {
   if (tenant == nullptr || !tenant->dram.has_quota()) return take_slot(length, limits);
-  // Quotas are enforced only when space is short, so any tenant may take a surplus free slot.
+  // Quotas apply only when space is short. While the pool has plenty of free slots, even a tenant
+  // over its quota may take one.
   const uint64_t reserve = reserve_for(shape_of(length));
   const bool is_free =
       unreserved_bytes() >= length &&
@@ -69,8 +71,8 @@ std::optional<Pool::Taken> Evictor::take_within_quota(Tenant* tenant, uint64_t l
   }
 }
 
-// Evicts one block or empties one frame, to help make room for a block of the given size. Returns
-// false if all candidates are leased, pinned or too recently used.
+// Takes one step towards making room for a block of this size: it evicts one block, or empties one
+// 2 MiB frame. Returns false if it cannot, for example because all blocks are leased or pinned.
 bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   if (growing() || table_.num_evictable() == 0) return false;
   // Evicting is pointless if the new block cannot fit beside the leased and pinned blocks.
@@ -81,8 +83,8 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   const SizeClass own = shape.size_class;
   const Stamp own_oldest = victims_.oldest_of(own), other_oldest = victims_.oldest_except(own);
   const bool steal = victims_.is_much_older(other_oldest, own_oldest);
-  // Take a frame from another size class only if every block in that frame is older than the oldest
-  // block of the class that needs space.
+  // If blocks of another size are much older, evict 2 MiB of those instead. Each of them must be
+  // older than the oldest block of the requested size.
   if (steal && evict_other_frame(own, {std::min(limits.stamp, own_oldest), limits.unwritten,
                                        limits.only_demotes}))
     return true;
@@ -93,15 +95,16 @@ bool Evictor::evict_for(const Shape& shape, const EvictionLimits& limits) {
   // The caller forbids dropping blocks, and the SSD refused to take the victim, so give up.
   if (limits.only_demotes && own_oldest != kNoStamp) return false;
   if (other_oldest != kNoStamp && evict_other_frame(own, limits)) return true;
-  // As a last resort, empty any frame that has no leased or pinned block.
+  // As a last resort, scan the pool for any 2 MiB frame whose blocks can all be evicted.
   for (uint32_t frame = 0; frame < pool_.num_frames(); ++frame) {
     if (evict_frame(frame, limits)) return true;
   }
   return false;
 }
 
-// Frees a memory frame by compacting the blocks of another size class. Returns kStuck if blocks in
-// use prevent the compaction, in which case evicting more would not help.
+// Frees 2 MiB of memory by packing the blocks of another size more tightly. Returns kStuck if
+// plenty of space is free but the blocks cannot be moved. Evicting more would not help in that
+// case.
 Evictor::Compacted Evictor::compact_for(const Shape& shape) {
   constexpr uint64_t kStuckBytes = 3 * kFrameBytes;
   Pool::Holes spare = pool_.holes();
@@ -131,7 +134,7 @@ bool Evictor::evict_over_quota(const Shape& shape, const EvictionLimits& limits,
   });
 }
 
-// Makes room by evicting the block that the eviction plan chooses. Compaction is tried first,
+// Makes room by evicting the block that the adaptive policy chooses. Compaction is tried first,
 // because enough space may already be free in slots of other sizes.
 bool Evictor::evict_by_plan(const Shape& shape, const EvictionLimits& limits) {
   if (!victims_.plan_decides()) return false;
@@ -151,25 +154,28 @@ std::optional<uint64_t> Evictor::evict_one(const Victims::Query& query,
   return std::nullopt;
 }
 
-// Empties the least recently used frame of another size class. Frames are ranked by their newest
-// block, because an old block often shares its frame with freshly written ones.
+// Takes memory from another size class, by emptying its least recently used 2 MiB frame. A frame
+// often mixes old and new blocks, so its newest block determines its age.
 bool Evictor::evict_other_frame(SizeClass own, const EvictionLimits& limits) {
-  // Several frames are tried, since a candidate may be in use or have just been accessed.
+  // A 2 MiB frame cannot be emptied if one of its blocks is in use or was just read, so try
+  // several.
   constexpr size_t kTries = 16;
   std::vector<uint32_t> passed;
   while (passed.size() < kTries) {
     const auto found = victims_.oldest_frame(own, limits.stamp, passed);
     if (!found) break;
     const auto [oldest, best] = *found;
-    // Evict nothing newer than the frame's own access time. This spares a recently used block that
-    // extends into the frame from another one.
+    // A large block can span several 2 MiB frames, but reading it marks only the first as used. So
+    // this frame may look old and still hold part of a hot block. In that case, try the other
+    // frames first.
     if (evict_frame(best, {oldest + 1, limits.unwritten, limits.only_demotes})) return true;
     passed.push_back(best);
   }
   return std::ranges::any_of(passed, [&](uint32_t frame) { return evict_frame(frame, limits); });
 }
 
-// Evicts all blocks of a frame, after checking that each is evictable. Returns true on success.
+// Evicts all blocks in one 2 MiB frame of the pool, and returns true on success. A first pass
+// checks that every block can be evicted.
 bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   if (victims_.is_busy(frame)) return false;
   const std::vector<Pool::Occupant> occupants = pool_.occupants(frame);
@@ -187,10 +193,10 @@ bool Evictor::evict_frame(uint32_t frame, const EvictionLimits& limits) {
   return !occupants.empty();
 }
 
-// Drops a block from DRAM, after copying it to the SSD if possible. The copy is skipped if the SSD
-// is full and the eviction plan has marked the block evict-first.
+// Drops a block from DRAM, after copying it to the SSD if possible.
 Evictor::Outcome Evictor::evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   const Tier* const tier = tier_index_.tier();
+  // A block that the adaptive policy has marked "evict first" is not worth copying to a full SSD.
   const bool is_given_up =
       tier != nullptr && victims_.is_given_up(stripe, id) && tier->free_bytes() == 0;
   const Outcome outcome = is_given_up ? Outcome::kMayDrop : demote(stripe, id, limits);
@@ -205,10 +211,9 @@ bool Evictor::write_back(EntryRef ref) {
   return !stripe->entry(id).live() || demote(stripe, id, {}) != Outcome::kTierBehind;
 }
 
-// Copies a block to the SSD tier. The copy runs unlocked, so it can race with a removal:
-//   1. demote() reserves SSD space, leases the block and unlocks the stripe.
-//   2. A client removes the block. The lease keeps its slot from being reused.
-//   3. demote() relocks, sees the removal and aborts the write, so the block does not reappear.
+// Copies a block to the SSD tier. The block table is unlocked during the copy, so a client may
+// remove the block meanwhile. A lease keeps the block's memory from being reused. If the block was
+// removed, the SSD write is aborted, so that the block does not reappear.
 Evictor::Outcome Evictor::demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits) {
   Tier* const tier = tier_index_.tier();
   if (tier == nullptr) return Outcome::kMayDrop;
@@ -249,13 +254,14 @@ uint64_t Evictor::reserve_lacks(const Shape& shape) const {
   return reserve == 0 ? 0 : reserve - std::min(reserve, pool_.free_slots(shape, reserve));
 }
 
-// Evicts several blocks of one size in LRU order, and returns whether any was evicted. Large blocks
-// are not batched, because their sizes vary, so the number to evict is unknown.
+// Evicts several blocks of one size, and returns whether it evicted any.
 bool Evictor::evict_batch(const Shape& shape) {
+  // Large blocks vary in size, so there is no telling how many evictions will free enough space.
+  // They are not evicted in batches.
   const auto query =
       shape.size_class == kLargeClass ? std::nullopt : victims_.batch_query(shape.size_class);
   if (!query) return false;
-  // The batch is kept small to avoid evicting too much while other threads also free slots.
+  // Other threads may free slots meanwhile, so a large batch could evict more blocks than needed.
   constexpr uint64_t kVictimsMax = 32;
   const uint64_t wanted = std::min(reserve_lacks(shape), kVictimsMax);
   uint64_t gone = 0;
@@ -263,8 +269,6 @@ bool Evictor::evict_batch(const Shape& shape) {
   return gone > 0;
 }
 
-// Older blocks of other size classes are evicted first. Otherwise a size class that has only new
-// blocks would have to evict data that was just put.
 bool Evictor::refill_reserves() {
   if (growing()) return true;
   bool all = true;
@@ -272,8 +276,8 @@ bool Evictor::refill_reserves() {
     bool found = true;
     while (found && !reserve_full(shape)) {
       if (evict_batch(shape)) continue;
-      // Without an SSD tier, evicted blocks are lost. While enough slots are free, it is better to
-      // wait for more eviction hints than to evict a block that the plan wants to keep.
+      // Without an SSD, an evicted block is lost for good. The adaptive policy may soon name more
+      // blocks that are safe to evict. Wait for that as long as enough slots are free.
       const uint64_t last = reserve_for(shape) / kLastReserveShare;
       const bool can_wait = victims_.plan_is_active() && tier_index_.tier() == nullptr &&
                             pool_.free_slots(shape, last + 1) > last;
@@ -281,10 +285,12 @@ bool Evictor::refill_reserves() {
       if (can_wait && !victims_.over_quota().empty()) break;
       if (evict_by_plan(shape, {})) continue;
       if (can_wait && victims_.plan_decides()) break;
+      // All blocks of this size may have just been written. So first try to take memory from older
+      // blocks of other sizes.
       found = evict_other_frame(shape.size_class, {victims_.oldest_of(shape.size_class)}) ||
               evict_one({kNoStamp, nullptr, shape.size_class}, {});
     }
-    all &= found;  // If one block size has no victims, the other sizes are still refilled.
+    all &= found;  // Go on to the next block size, even if this one had nothing left to evict.
   }
   return all;
 }
@@ -296,8 +302,8 @@ uint64_t Evictor::spare_bytes() const {
   return bytes;
 }
 
-// Returns the free space beyond the evictor's reserve. A node that has started evicting reports
-// zero, because only fragments are left.
+// Returns the pool's free space, not counting the slots that the evictor keeps free for puts. A
+// node that is evicting reports zero, because its remaining space is only scattered gaps.
 uint64_t Evictor::free_bytes() const { return table_.evicting() ? 0 : unreserved_bytes(); }
 
 uint64_t Evictor::unreserved_bytes() const {

@@ -1,6 +1,6 @@
-// Evictor frees space in the DRAM pool. It gets each victim from eviction/victims.h, demotes the
-// block if the SSD tier admits it, and drops it from the table. It also moves frames between size
-// classes.
+// Evictor frees space in the DRAM pool. It asks eviction/victims.h which block to evict, offers
+// that block to the SSD tier, and drops it from DRAM. It also moves memory from one size class to
+// another.
 // Threads: any. The class has no thread of its own and never waits.
 #pragma once
 
@@ -11,8 +11,9 @@ namespace kvstore {
 
 // EvictionLimits restricts which blocks may be evicted to make space for a put.
 struct EvictionLimits {
-  Stamp stamp = kNoStamp;  // Blocks accessed at or after this time are not evicted.
-  // If true, victims are dropped without demotion while the SSD has a write backlog.
+  // Blocks accessed at or after this time are not evicted, except those marked "evict first".
+  Stamp stamp = kNoStamp;
+  // If true, eviction does not wait for a busy SSD. It drops the victim without saving a copy.
   bool unwritten = false;
   bool only_demotes = false;  // If true, a victim that the SSD tier refuses stays in DRAM.
 };
@@ -24,8 +25,8 @@ class Evictor {
 
   // Allocates a slot, evicting within `limits` if necessary.
   std::optional<Pool::Taken> take_slot(uint64_t length, const EvictionLimits& limits);
-  // Allocates a slot within the tenant's quota. As a last resort, moves recently used blocks to the
-  // SSD, so that a prompt larger than DRAM can be stored.
+  // Allocates a slot within the tenant's quota. A prompt larger than DRAM leaves no old blocks to
+  // evict. In that case, this call moves even recently used blocks to the SSD.
   std::optional<Pool::Taken> take_slot(Tenant* tenant, uint64_t length,
                                        const EvictionLimits& limits);
   // Evicts until every block size in use has its reserve of free slots. Returns false if some size
@@ -33,8 +34,8 @@ class Evictor {
   bool refill_reserves();
   bool reserve_full(const Shape& shape) const { return reserve_lacks(shape) == 0; }
   uint64_t free_bytes() const;
-  // Returns how many bytes puts can gain by evicting the blocks marked evict-first. Space needed
-  // for the evictor's own reserve is excluded.
+  // Returns the total size of the blocks marked "evict first", minus the bytes that background
+  // eviction still has to free.
   uint64_t spare_bytes() const;
   // Nothing is evicted while the pool's memory is still being populated, since more space is
   // coming.
@@ -59,7 +60,7 @@ class Evictor {
   bool evict_batch(const Shape& shape);
   bool evict_other_frame(SizeClass own, const EvictionLimits& limits);
   bool evict_frame(uint32_t frame, const EvictionLimits& limits);
-  // evict() and demote() release the stripe's lock while they copy the block.
+  // evict() and demote() temporarily release the caller's lock while they copy the block to SSD.
   Outcome evict(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   Outcome demote(LockedStripe& stripe, uint32_t id, const EvictionLimits& limits);
   uint64_t reserve_for(const Shape& shape) const;

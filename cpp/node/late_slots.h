@@ -1,9 +1,6 @@
-// LateSlots keeps a slot out of use while a disk read may still write into it, since a submitted
-// read cannot be cancelled:
-//   1. A promotion starts a read into a slot, and shares a Hold with the disk request.
-//   2. The disk hangs. The promotion times out and calls free_at_end().
-//   3. The read completes, possibly after the node is destroyed. Only then does the Hold free the
-//      slot.
+// A read from SSD into DRAM cannot be cancelled. If the disk hangs, the caller times out, but the
+// read may still write into its slot later. LateSlots keeps that slot allocated until the read
+// completes, which may be after the node is destroyed.
 // Threads: any.
 #pragma once
 

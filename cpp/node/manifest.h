@@ -31,8 +31,9 @@ struct ManifestNamespace {
   }
 };
 
-// Describes a slot that clients may still access after the node restarts. The slot must not be
-// reused until those clients have released the file locks in `locks`.
+// Describes a slot that clients of the old process may still access after a warm restart. Each such
+// client holds a file lock, listed in `locks`. The slot must not be reused until all those locks
+// are released.
 struct ManifestHold {
   Pool::Place place;
   std::vector<uint64_t> locks;
@@ -44,7 +45,7 @@ struct ManifestHold {
 struct ManifestBlock {
   Pool::Place place;
   BlockKey key;
-  uint32_t name_space = 0;  // Indexes the manifest's list of namespaces.
+  uint32_t name_space = 0;  // `name_space` is an index into the manifest's list of namespaces.
   uint64_t part_bytes = 0;
   Stamp stamp = 0;
   uint8_t replicas = 1, flags = 0;
@@ -112,9 +113,9 @@ class Manifest {
 };
 
 uint64_t inode_of(int fd);
-// Reopens the pool's file for one client, and locks the byte at offset `lock`. The kernel keeps the
-// lock as long as any process has that descriptor or a mapping of it. Returns an empty descriptor
-// on failure.
+// Reopens the pool's file for one client, and locks the byte at offset `lock`. The lock lasts until
+// the client has closed and unmapped the file. A restarted node can thus tell whether the client
+// still has access. Returns an empty descriptor on failure.
 Descriptor open_with_lock(int data_fd, uint64_t lock);
 bool is_locked(int data_fd, uint64_t lock);
 

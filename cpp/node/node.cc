@@ -12,7 +12,7 @@
 namespace kvstore {
 namespace {
 
-// A pool that grows on demand keeps this many free frames populated in advance.
+// An on-demand pool grows whenever fewer than kAheadFrames frames (2 MiB each) are free.
 constexpr uint32_t kAheadFrames = 128;
 constexpr std::chrono::milliseconds kLookAtNeed{20}, kLookAtMemory{1000};
 
@@ -26,8 +26,8 @@ constexpr int kAudits = 10;
 // a wakeup.
 constexpr Nanos kLookAgain = 10 * kMillisecond;
 
-// Returns a random id for a grant, lease or ticket. Each thread has a generator seeded by the
-// kernel, because a system call per request would cost as much as the request itself.
+// Returns a random id, for example for a lease. Each thread has a generator seeded by the kernel,
+// because a system call per request would cost as much as the request itself.
 uint64_t next_random() {
   thread_local std::mt19937_64 generator(random_id().high);
   return generator();
@@ -145,13 +145,16 @@ void Node::prefetch(KeySpan keys, const Namespace& space, const CallLimits& limi
 
 void Node::clear_namespace(const std::string& digest, uint32_t version) {
   Namespace* const space = blocks_.namespaces.open(digest);
-  // open() fails only for a new namespace, which has no blocks to drop.
+  // The namespace is new to this node, and the namespace table is full. There is nothing to clear.
   if (space == nullptr) return;
   clear(*space, version);
 }
 
 uint32_t Node::clear(Namespace& space, uint32_t to) {
   const RoomChange change(*this);
+  // Some namespaces are only counters: their version tracks overwrites in another namespace
+  // (values/upsert_counter.h). If such a counter skips a number, this node may have missed an
+  // overwrite. It then drops the other namespace's objects, which could be stale.
   const Namespace* const counted = blocks_.namespaces.find(upsert_counter_of(space.digest));
   if (counted != nullptr && to > space.version.load() + uint64_t{1}) {
     warm_restart_.note_removal_of_all(*counted);
@@ -168,8 +171,8 @@ uint32_t Node::clear(Namespace& space, uint32_t to) {
 // the SSD's journal. If the journal is too slow, it asks the masters to mark the disks as stale, so
 // that a restart wipes them (stale_mark.h).
 bool Node::make_removals_last(Nanos timeout) {
-  // Failed disks can be ignored if the masters will detect their outdated contents when they
-  // return.
+  // Disks that failed at startup may come back later, still holding the removed blocks. That is
+  // safe only if the masters can recognise such disks as outdated.
   if (tier_ == nullptr) return dead_disks_.empty() || stale_mark_.is_possible.load();
   if (!stale_mark_.is_possible.load())
     return tier_->wait_durable(monotonic_now() + kJournalTimeout);
@@ -251,11 +254,12 @@ bool Node::wait_for_need() {
   return !stopping_;
 }
 
-// Checks that the host has memory for more frames. During a shortage, a growing pool waits, while a
-// fixed-size pool sets `*error` and returns false. Also returns false if the node is stopping.
+// Returns true once the host has enough free memory to fault in more of the pool. Returns false if
+// the node stops first.
 bool Node::wait_for_memory(std::string* error) {
   std::string shortage = segment_->shortage();
   if (shortage.empty()) return true;
+  // A fixed-size pool fails if host memory is short. Only an on-demand pool waits.
   if (!grows_) {
     *error = "memory has run short since the start: " + shortage;
     return false;
@@ -287,19 +291,19 @@ void Node::stop_growing(std::string why) {
   room_freed();
 }
 
-// Faults in the pool's memory. After a warm restart, the first `kept_frames` frames already hold
-// data, so they only need to be mapped.
+// Faults in the pool's memory, in frames of 2 MiB. After a warm restart, the first `kept_frames`
+// frames are already in memory, so they only need to be mapped.
 void Node::populate(uint32_t kept_frames, Copier& helpers) {
   constexpr uint32_t kStep = Segment::kFramesPerCheck;
   std::string error;
   for (uint32_t frame = 0, count = 0; frame < segment_->num_frames(); frame += count) {
     const bool is_new = frame >= kept_frames;
     if (is_new && grows_ && !wait_for_need()) break;
-    // Available host memory is checked every kStep frames. The first check is at frame 1, because
-    // frame 0 was populated when the pool was created.
+    // Check the host's free memory every kStep frames (2 MiB each). The checks start at frame 1,
+    // because Segment::create() has already faulted in frame 0.
     if (is_new && frame % kStep == 1 && !wait_for_memory(&error)) break;
-    // With helper threads, populate frames in parallel batches. A batch ends where the host's free
-    // memory must be checked again.
+    // Helper threads can fault in memory in parallel. Give them all the work up to the next check
+    // of the host's free memory.
     const uint32_t most = helpers.threads() == 1 ? 1 : kStep - (frame + kStep - 1) % kStep;
     count = std::min(most, (is_new ? segment_->num_frames() : kept_frames) - frame);
     if (!segment_->populate(frame, count, helpers, &error)) break;
@@ -325,7 +329,8 @@ std::string Node::failure() const {
 
 void Node::room_freed() {
   frees_.fetch_add(1);
-  // No wakeup is lost, because a waiter increments num_sleeping_ before it reads frees_.
+  // No put is asleep, so skip the wakeup. A put that is about to sleep will see the new frees_,
+  // because it increments num_sleeping_ first and reads frees_ afterwards.
   if (num_sleeping_.load() == 0) return;
   const std::lock_guard lock(mutex_);
   room_.notify_all();
@@ -406,16 +411,16 @@ void Node::scrub_in_background() {
     sweep_cleared();
     end_expired(monotonic_now());
 #ifndef __SANITIZE_THREAD__
-    // The scrubber deliberately reads slots that may be overwritten, and then discards the result.
-    // ThreadSanitizer would report that as a race.
+    // The scrubber verifies checksums without a lock, and ignores the result if the block was
+    // overwritten meanwhile. This race is harmless, but ThreadSanitizer would report it.
     blocks_.scrubber.scrub(kScrubBytes, kScrubBlocks);
 #endif
     lock.lock();
   }
 }
 
-// Revokes expired leases. Then returns the number of slots in unfinished puts and the next lease
-// expiry, which tell a waiting put whether more space may be freed.
+// Revokes expired leases, and tells a waiting put what could still free space. The result says how
+// many slots unfinished puts hold, and when the next lease expires.
 Node::Outlook Node::look_for_room(Nanos now) {
   Outlook outlook;
   for (const auto& session : sessions()) {
@@ -426,9 +431,9 @@ Node::Outlook Node::look_for_room(Nanos now) {
   return outlook;
 }
 
-// A concurrent put may free space, so it must not be overlooked. The counters are therefore read in
-// the order in which a put updates them:
-//   1. num_changes_, while the put reserves slots.
+// Another put may be about to free space. As it runs, it shows up in one counter after another.
+// Read the counters in the same order, or that put could slip through unseen:
+//   1. num_changes_, while it reserves slots.
 //   2. `granted`, while it writes.
 //   3. num_changes_ again, while it commits.
 //   4. frees(), once it is done.
@@ -444,13 +449,13 @@ bool RoomWait::useless(uint64_t own) {
   const std::lock_guard lock(node_.mutex_);
   if (!changing && lapse == kNever && granted <= node_.granted_to_waiting_ &&
       node_.frees() == frees_) {
-    // This put is giving up. Subtract its slots from the total held by waiting puts, so that the
-    // other puts expect them to be freed and keep waiting.
+    // This put gives up, so its slots will soon be available. Stop counting them as held by a
+    // waiting put. Otherwise the other puts would see a deadlock and give up too.
     node_.granted_to_waiting_ -= std::exchange(own_, 0);
     return true;
   }
-  // Poll while leases or other pool operations are outstanding, because they may end without waking
-  // this put.
+  // Space can become free without a wakeup, so set a timer. While other work on the pool is in
+  // progress, check again shortly. Otherwise, check when the next lease expires.
   look_again_ = changing || lapse != kNever ? now + kLookAgain : kNever;
   if (!changing && lapse != kNever) look_again_ = std::max(lapse + 1, look_again_);
   return false;

@@ -33,15 +33,14 @@ class Node {
 
   // Applies a cluster-wide clear: drops the namespace's blocks from before `version`.
   void clear_namespace(const std::string& digest, uint32_t version);
-  // Invalidates a namespace's blocks by raising its version to `to`. Versions also serve as upsert
-  // counters (values/upsert_counter.h). A gap in such a counter means that the node missed an
-  // upsert, so it drops the objects that may be stale.
+  // Invalidates a namespace's blocks by raising its version to `to`.
   uint32_t clear(Namespace& space, uint32_t to);
   // Opens a client session. Returns null if the node already has too many namespaces, or too many
   // distinct values of `part_bytes` (the bytes per checksum).
   std::shared_ptr<Session> open_session(const std::string& namespace_digest, uint64_t part_bytes);
-  // A ticket lets sessions of one namespace share leased blocks. Gives `session` its own leases on
-  // the ticket's blocks, or returns null if the ticket is unknown.
+  // A client can share its leased blocks by passing an id, the `ticket`, to another client of the
+  // same namespace. redeem() gives the receiving session its own leases on those blocks. Returns
+  // null if the ticket is unknown.
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket, Session& session);
 
   // tier(), ssd_tier() and ssd() return null on a node without an SSD tier.
@@ -51,8 +50,8 @@ class Node {
   // Returns the disks' error messages if all disks failed at startup.
   const std::vector<std::string>& dead_disks() const { return dead_disks_; }
   StaleMark& stale_mark() { return stale_mark_; }
-  // Waits until all block removals so far would survive a restart. Returns false on timeout. A
-  // `timeout` of 0 selects the default.
+  // Waits until a restart can no longer bring back the blocks removed so far. Returns false on
+  // timeout. A `timeout` of 0 selects the default.
   bool make_removals_last(Nanos timeout);
   Promoter& promoter() { return promoter_; }
   Prefetcher& prefetcher() { return prefetcher_; }
@@ -72,7 +71,7 @@ class Node {
   ReportRounds& report_rounds() { return report_rounds_; }
   ReplicationState& replication() { return replication_; }
   NodeLoad load(Nanos now);
-  // Applies the eviction plan that the leading master has sent.
+  // Applies the leading master's choice of which blocks to keep and which to evict first.
   void apply(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- restarts (node_restart.cc)
@@ -150,7 +149,9 @@ class Node {
   std::shared_ptr<Segment> segment_;
   std::unique_ptr<Tier> tier_;
   Pool pool_;
-  PoolPin pin_;  // pin_ must be destroyed before pool_ and segment_.
+  // pin_ unpins the pool's memory when destroyed, so it must be destroyed before pool_ and
+  // segment_.
+  PoolPin pin_;
   Blocks blocks_;
   OwnPlanner planner_{blocks_, segment_->bytes()};
   NodeHoldings holdings_;
@@ -170,7 +171,7 @@ class Node {
   std::mutex load_mutex_;
   // load_mutex_ guards the next three members.
   NodeLoad load_;
-  uint64_t load_taken_ = 0;  // Holds the pool's allocated bytes as of the last update of load_.
+  uint64_t load_taken_ = 0;  // The pool had load_taken_ bytes in use when load_ was last updated.
   Nanos load_expires_ = 0;
 
   mutable std::mutex mutex_;
@@ -194,7 +195,8 @@ class Node {
   std::condition_variable grow_;     // Wakes the populator thread at shutdown.
   bool warned_of_shortage_ = false;  // Only the populator thread uses this flag.
   std::thread populator_;
-  // Lets local clients detect that the node has died. It is tied to the eviction thread's lifetime.
+  // liveness_ lets local clients detect the node's death. The kernel signals them as soon as the
+  // node's eviction thread exits.
   LivenessMark liveness_;
   std::thread evictor_;
   std::condition_variable scrub_;  // Wakes the scrubber thread at shutdown.
@@ -229,9 +231,9 @@ class RoomWait {
   RoomWait& operator=(const RoomWait&) = delete;
 
   void attempt() { frees_ = node_.frees(); }
-  // Returns true if the put should stop waiting, because nothing in progress can free space. If
-  // puts deadlock on each other's slots, the last caller gets true. The `own` argument is the
-  // number of slots that this put holds.
+  // Returns true if the put should give up, because nothing in progress can free space. Several
+  // puts may be deadlocked, each waiting for the others' slots. Then only the last one to ask gives
+  // up. `own` is the number of slots that this put holds.
   bool useless(uint64_t own);
   // Returns true once the put has waited too long for the SSD to catch up on writes. From then on,
   // the put evicts blocks without copying them to the SSD.
