@@ -55,8 +55,9 @@ std::shared_ptr<NodeSession> NodeSession::connect(const ClientOptions& options,
 }
 
 void NodeSession::leave(bool views_open) {
-  // Wait longer if there are leases left to release. A timeout would close the control connection,
-  // which is needed to release them.
+  // If the Leave request below times out, its connection is closed. The client may still need that
+  // connection to release leases, for example those of open zero-copy views. In that case, give the
+  // request the full timeout.
   const Nanos deadline =
       (views_open || !pending_releases_.fit_into_socket() ? default_wait() : cleanup_wait())
           .deadline;
@@ -70,8 +71,8 @@ void NodeSession::leave(bool views_open) {
   const Io io = control->ask(wire::Leave{}, &left, {deadline});
   lock.lock();
   connecting_ = false;
-  // If the node did not answer, the connection is closed, so that the node notices the client has
-  // left.
+  // If the Leave request failed, let the connection close. That tells the node that the client is
+  // gone.
   if (io == Io::kDone) control_ = std::move(control);
 }
 
@@ -80,8 +81,8 @@ void NodeSession::end() {
     ending_.store(true);
     changed_.notify_all();
     maintenance_->remove(this);
-    // Send the queued aborts of failed puts before closing. Otherwise a slow node could reserve
-    // slots for such a put after this client has left, and never free them.
+    // A slow node may handle a timed-out put after this client has left. It would then reserve
+    // memory for a put that never finishes. To prevent that, send the queued aborts before closing.
     std::unique_lock lock(mutex_);
     // Reset the circuit breaker, so that the final messages are attempted even if the node was
     // unresponsive.
@@ -135,7 +136,8 @@ bool NodeSession::install(Handshake opened, Failure* failure) {
   return true;
 }
 
-// Maps the pool whose descriptors the node has passed. Returns null, with `failure`, if it cannot.
+// Maps the node's pool, using the file descriptors from the handshake. On an error, returns null
+// and sets `*failure`.
 std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) {
   const wire::Welcome& welcome = control.welcome();
   auto& passed = control.descriptors();
@@ -144,15 +146,16 @@ std::shared_ptr<Mapping> NodeSession::map_pool(Link& control, Failure* failure) 
   if (passed.size() != 2) return nullptr;
   const auto wake = [maintenance = std::weak_ptr(maintenance_),
                      session = static_cast<const void*>(this)] {
-    // The pointer is weak because this callback can outlive the maintenance thread: it exists for
-    // as long as any lease uses the mapping.
+    // A lease can keep the mapped pool and this callback alive after the maintenance thread is
+    // gone. That is why the pointer is weak.
     if (const auto alive = maintenance.lock()) alive->wake(session);
   };
   return Mapping::map(passed[0], passed[1], welcome.pool_bytes, welcome.header_bytes, wake,
                       &failure->detail);
 }
 
-// Returns the TCP paths to the node, or null if there is only one way to reach it.
+// Creates the object that chooses a network path for each TCP connection to the node. Returns null
+// if there is nothing to choose.
 std::shared_ptr<NetworkPaths> NodeSession::choose_paths(const Handshake& opened) {
   Link& control = *opened.control;
   const wire::Welcome& welcome = control.welcome();
@@ -303,8 +306,8 @@ void NodeSession::use_gpu(const Device& device) {
   wake_maintenance();
 }
 
-// Records a namespace version from a reply. Older versions and replies from earlier sessions are
-// ignored.
+// Records the namespace version that a reply carried. Replies can arrive late, so ignore a version
+// that is older than the known one or comes from an earlier session.
 void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
   uint32_t known = version_.load();
   while (version > known && incarnation == incarnation_.load() &&
@@ -314,8 +317,8 @@ void NodeSession::saw_version(uint32_t version, uint64_t incarnation) {
 
 // ---- health ------------------------------------------------------------------------------------
 
-// After a timeout, probe the server at once. It may be healthy, and the call's deadline merely too
-// short.
+// Records that a call timed out. The call's deadline may simply have been too short, so the
+// maintenance thread checks at once whether the server is alive.
 void NodeSession::note_timeout(Nanos since) {
   if (health_.on_timeout(since, monotonic_now())) wake_maintenance();
 }
@@ -326,8 +329,9 @@ bool NodeSession::probe() {
   {
     const std::lock_guard lock(mutex_);
     if (!health_.is_silent()) return true;
-    // Keep the first probe short, so that frozen nodes cannot tie up all maintenance threads. Later
-    // probes can safely wait longer, because they are never given all the threads.
+    // Give the first probe a short timeout, or a few hung nodes could block all the maintenance
+    // threads. Later probes can safely wait longer, because one thread is kept free of nodes that
+    // are known to hang.
     if (health_.on_probe())
       wait.deadline = std::min(wait.deadline, default_wait(options_.locate).deadline);
     pool_.begin_use();
@@ -442,7 +446,8 @@ NodeSession::Connection NodeSession::take(const Deadline& wait, Io* failed, bool
       return watched({std::move(link), incarnation_.load(), current_.paths});
     }
     if (over(wait, lock, failed)) return {};
-    // The maintenance thread must not wait for a probe, because it is the thread that probes.
+    // Other callers wait until the maintenance thread has probed an unresponsive node. That thread
+    // would wait for itself, so it probes the node here.
     if (health_.is_silent() && maintenance_thread_.load() == std::this_thread::get_id()) {
       lock.unlock();
       if (!probe()) {
@@ -508,7 +513,8 @@ void NodeSession::send_release(uint64_t lease, uint64_t incarnation) {
     return wake_maintenance();
   }
   if (!silent()) {
-    // Use a short timeout, because this code blocks whichever Python thread drops a zero-copy view.
+    // This code runs in whichever Python thread drops a zero-copy view. Use a short timeout, so
+    // that a slow node does not stall that thread.
     Exchange exchange(*this,
                       {monotonic_now() + std::min(options_.timeout, timing.session.goodbye)});
     if (exchange.incarnation() == incarnation && exchange.send(wire::Release{lease, true})) return;
@@ -536,7 +542,8 @@ void NodeSession::send_counters(const Deadline& wait) {
   pending_counters_.flush([&](wire::ClientCounters& client_counters) {
     client_counters.block_tokens = block_tokens.load();
     Exchange exchange(*this, wait);
-    // Drop the counters if the session has reconnected to a server that is too old for them.
+    // The session may have reconnected to an older server, which does not accept hit statistics.
+    // Drop the statistics in that case.
     if (wire_version() < 4) return true;
     wire::CountersAdded added;
     if (exchange.ok()) exchange.call(client_counters, &added, false);
@@ -568,8 +575,8 @@ MaintenanceThread::State NodeSession::upkeep() {
     path_upkeep_.leave_failed();
     path_upkeep_.probe_rdma();
     const bool released = send_pending_releases(default_wait());
-    // Use a short timeout, so that a frozen master does not keep this thread from failing over to
-    // another.
+    // Send the hit statistics with a short timeout. If the master hangs, this thread must soon be
+    // free to switch to another master.
     if (released)
       send_counters(default_wait(std::min(options_.timeout, timing.session.maintenance_idle)));
     if (released && populate() && !silent()) return MaintenanceThread::State::kIdle;
@@ -604,8 +611,8 @@ bool NodeSession::populate() {
   for (const wire::Count& count : usage.counts) {
     if (count.name == "capacity_bytes") backed = std::min(count.value, mapped->bytes());
   }
-  // Pre-faulting a large pool takes a minute. Stop if the node becomes unresponsive, because this
-  // thread must then probe it.
+  // Filling the page tables for a large pool takes a minute. This thread also probes unresponsive
+  // nodes, so it stops early if the node needs a probe.
   const auto interrupted = [this] { return ending_.load() || !answers(); };
   return incarnation == incarnation_.load() && mapped->populate(backed, interrupted);
 }

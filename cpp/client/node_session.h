@@ -2,11 +2,14 @@
 // (handshake.h), the connection pool (connection_pool.h), the server's health (health.h), path
 // failover (path_upkeep.h), and messages still to be sent (pending_releases.h, pending_counters.h).
 //
+// A session goes through these steps:
 //   1. connect() makes the first handshake.
-//   2. Each call borrows a connection through an Exchange (exchange.h).
-//   3. A lost session reconnects. Unless the node resumes it, a new "incarnation" begins, and all
-//      earlier leases and grants are invalid. That is always so after the node restarts.
+//   2. Each call borrows a connection (exchange.h).
+//   3. After a disconnect, the client reconnects and asks the node to resume the session.
 //   4. end() closes the session.
+//
+// If the node cannot resume the session, for example after a restart, it starts a new one. The
+// client then loses its leases and reserved slots. incarnation() numbers the sessions.
 //
 // Threads: all public methods are thread-safe. The maintenance thread does the background work.
 // Ownership: the session owns its connections, and shares its mapping with leases and views.
@@ -28,8 +31,8 @@ namespace kvstore {
 
 class NodeSession {
  public:
-  // Returns null on failure. Without ClientOptions::wait, an unreachable server is not a failure,
-  // and the session connects in the background.
+  // Opens a session, or returns null on failure. If options.wait is false, the call succeeds even
+  // when the server is unreachable. The session then keeps trying in the background.
   static std::shared_ptr<NodeSession> connect(const ClientOptions& options,
                                               std::shared_ptr<MaintenanceThread> maintenance,
                                               Failure* failure);
@@ -39,7 +42,8 @@ class NodeSession {
   // If set, this client is a prefill engine. Its requests tell the node that a decode engine will
   // soon read the blocks.
   std::atomic<bool> hands_over{false};
-  // Asks servers older than the given wire version to evict this client's blocks by LRU.
+  // Asks servers to evict this client's blocks by LRU instead of the adaptive policy. The request
+  // applies only to servers whose wire version is below `before_wire`.
   void evict_by_lru(uint16_t before_wire) {
     if (lru_before_wire.load() < before_wire) lru_before_wire.store(before_wire);
   }
@@ -56,24 +60,29 @@ class NodeSession {
   uint64_t epoch() const;
   Address address() const;
   bool shares_memory() const { return shares_memory_.load(); }
-  // Explains why shared memory is not in use, or why the handshake failed. Otherwise returns "".
+  // Returns why this session does not use shared memory, or "" if it does. If the session has never
+  // connected, returns the connection error instead.
   std::string reason() const;
   uint64_t pool_bytes() const { return pool_bytes_.load(); }
   uint64_t view_bytes_max() const { return view_bytes_max_.load(); }
-  // The next two methods return null if their transport is not in use. They also return null if the
-  // session identified by `incarnation` has been replaced.
+  // Returns the node's pool as mapped into this process, or null without shared memory. Also
+  // returns null if `incarnation` is the number of an earlier session.
   std::shared_ptr<Mapping> mapping(uint64_t incarnation) const;
+  // Returns the object that reads the node's pool over UCX, or null without UCX. Also returns null
+  // if `incarnation` is the number of an earlier session.
   std::shared_ptr<RemoteMemory> remote_memory(uint64_t incarnation) const;
-  // Returns null unless there is a choice of TCP paths to the node.
+  // Returns the object that chooses a network path for each TCP connection to the node. Returns
+  // null if there is nothing to choose.
   std::shared_ptr<NetworkPaths> tcp_paths() const;
   std::vector<PathReport> paths() const;
-  uint32_t version() const { return version_.load(); }  // Returns the namespace version.
+  // Returns the version of the client's namespace. Clearing the namespace increments it.
+  uint32_t version() const { return version_.load(); }
   void saw_version(uint32_t version, uint64_t incarnation);
 
   // ---- health
   bool answers() const;  // Returns whether the server is believed to be up; it sends nothing.
   bool late() const;
-  // Returns whether the server has been unresponsive for longer than the match timeout.
+  // Returns whether the server has been unresponsive for at least the timeout of a prefix lookup.
   bool silent() const;
   Health::Cause cause() const;
   std::string last_error() const;
@@ -91,9 +100,9 @@ class NodeSession {
   }
   // Returns the deadline for a release or abort. It is short if the node is already unresponsive.
   Deadline cleanup_wait() const;
-  // Sends one request and reads its reply. With `retry`, the request is resent if the connection is
-  // lost. `took` receives the round-trip time, excluding connection setup. exchange.h has the
-  // definition.
+  // Sends one request and reads its reply (see exchange.h). If `retry` is set, the request is
+  // resent after a lost connection. `*took` is set to the round-trip time, excluding connection
+  // setup.
   template <class Message, class Answer>
   Io ask(const Message& message, Answer* answer, const Deadline& wait, bool retry,
          uint64_t* incarnation = nullptr, Nanos* took = nullptr);
@@ -113,7 +122,8 @@ class NodeSession {
   void use_gpu(const Device& device);
   const Device* gpu() const { return gpu_.load(); }
 
-  // Gives up all reserved slots and leases, except the leases of open zero-copy views.
+  // Tells the node that the client is closing. The node releases the session's reserved slots, pins
+  // and leases. Open zero-copy views stay valid.
   void leave(bool views_open);
   void end();  // Closes the session. Several threads may call it at once.
 
@@ -181,12 +191,13 @@ class NodeSession {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::unique_ptr<Link> control_;
-  // If set, one thread is working on the control connection, and no other may reconnect.
+  // connecting_ is true while a thread opens, replaces or closes the control connection. Other
+  // threads must not reconnect during that time.
   bool connecting_ = false;
   Incarnation current_;
   Health health_{options_.address.text(), options_.timeout};
   ConnectionPool pool_;
-  // These mappings of dead nodes are waiting to be unmapped.
+  // retired_ holds the shared-memory mappings of lost sessions until they can be unmapped.
   std::vector<std::shared_ptr<Mapping>> retired_;
   Nanos retired_at_ = 0;
   // changed_ is notified when a connection is returned or a handshake ends.

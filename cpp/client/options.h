@@ -36,9 +36,11 @@ struct ClientOptions {
   PathKind path = PathKind::kAuto;
   unsigned connections = 4;  // One large batch uses up to this many connections.
   Nanos timeout = 1'000 * kMillisecond;
-  // The timeout of a match is short, because a match blocks the scheduler.
+  // `locate` is the timeout of a prefix lookup. It is short, because the engine's scheduler waits
+  // for the answer.
   Nanos locate = 100 * kMillisecond;
-  bool wait = true;                       // If false, the node may come up after connect().
+  // If `wait` is false, connect() succeeds even if the server is not up yet.
+  bool wait = true;
   unsigned replicas = 1;                  // In a cluster, each block is put on this many nodes.
   Placement placement = Placement::kAge;  // In a cluster, this policy chooses a put's nodes.
   // `reader` is an id of the client's host. Cluster nodes use it to detect hot blocks.

@@ -3,8 +3,8 @@
 // A put reserves slots, copies and checksums the blocks, and commits. The node does not reuse a
 // granted slot until the put commits or aborts, or this process dies.
 //
-// A get can race with the revocation of its lease:
-//   1. The lookup returns a slot and its generation.
+// The node can revoke a lease while the client is still copying. A get detects that as follows:
+//   1. The lookup returns a slot and its generation, which changes when the slot is reused.
 //   2. The client copies and verifies the block. Meanwhile the node may reuse the slot.
 //   3. The client reads the generation again, and discards the bytes if it has changed.
 //   4. The client releases the lease without waiting for a reply.
@@ -25,7 +25,8 @@ namespace {
 // slower, because it needs two (reserve and commit).
 constexpr uint64_t kShmInlineBytes = uint64_t{16} << 10;
 
-// Checks that the extents sent by the node are inside the mapping and cover `length` bytes.
+// Checks the memory ranges that the node sent for a block. They must lie inside the mapped pool,
+// and hold at least `length` bytes.
 bool is_mapped(const Mapping& mapping, const Extents& extents, uint64_t length) {
   uint64_t bytes = 0;
   for (const Extent& extent : extents) {
@@ -115,7 +116,7 @@ class ShmPath final : public DataPath {
 
  private:
   uint8_t* use(Mapping& mapping) {
-    // On first use, the maintenance thread starts filling the page tables.
+    // When the mapped pool is first used, start filling its page tables in the background.
     if (mapping.begin_use()) session_.wake_maintenance();
     return mapping.memory();
   }

@@ -2,7 +2,7 @@
 //
 // A put is split into chunks, each of which takes these steps:
 //   1. The client reserves slots.
-//   2. It sends the granted blocks. In a cluster, a small chunk does not wait for the grant.
+//   2. It sends the blocks. In a cluster, a small chunk is sent before the reply to step 1 arrives.
 //   3. It sends the commit right after the blocks.
 //
 // A get is one request and its reply. A large batch is spread over several connections, and over
@@ -29,11 +29,11 @@ constexpr uint64_t kConnectionBytesMin = uint64_t{4} << 20;
 constexpr uint64_t kPathBytesMin = uint64_t{512} << 10;
 constexpr uint64_t kPutChunkBytesMin = uint64_t{2} << 20;
 constexpr uint64_t kPutChunkBytesMax = uint64_t{64} << 20;
-// Zero-copy sends are used only for replies of at least this size, because each costs an extra
-// acknowledgement.
+// The client asks the node for a zero-copy send only if the reply has at least this many bytes.
+// Such a send costs an extra message, because the client must acknowledge the data.
 constexpr uint64_t kConfirmedBytesMin = uint64_t{2} << 20;
-// A small put sends its data without first reading the Reserve reply. Its block count is limited,
-// so that the unread reply fits into the socket's buffer.
+// A put of up to this many blocks may send its data before reading the reply to its Reserve
+// request. The limit ensures that the unread reply fits into the socket's buffer.
 constexpr size_t kUnaskedBlocksMax = 512;
 // Pipelined requests must fit into the socket's buffer, or both sides would block while sending.
 constexpr uint64_t kPipelineBytes = 4096;
@@ -42,8 +42,8 @@ constexpr uint64_t kPipelineBytes = 4096;
 // checksummed while it is in the CPU cache.
 class Payload {
  public:
-  // A Block describes bytes [first, end) of a stored block. `offset` is their position in the
-  // caller's `memory`.
+  // A Block selects the bytes [first, end) of a stored block for transfer. In the caller's
+  // `memory`, those bytes start at `offset`.
   struct Block {
     const BlockMemory* memory;
     uint64_t first;
@@ -79,8 +79,8 @@ class Payload {
     given_ = pieces_;
     return given_;
   }
-  // Checksums the slice that next() last returned. Calls use(block, part, checksum) each time a
-  // fixed-size part of a block is complete.
+  // Checksums the bytes that next() last returned. A block is divided into fixed-size parts, each
+  // with its own checksum. The `use` callback is called for every part that is now complete.
   template <class Use>
   void check(Use&& use) {
     for (size_t i = 0; i < slice_.size(); ++i) {
@@ -118,7 +118,8 @@ class Payload {
     position_ += piece.size();
     return piece.size();
   }
-  // A system call with thousands of tiny pieces is slow, so they go through a bounce buffer.
+  // A system call with thousands of tiny iovecs is slow. A block that is so fragmented therefore
+  // goes through a contiguous bounce buffer.
   uint64_t add_gathered(const Block& block, uint64_t used) {
     if (!bounce_) bounce_ = std::make_unique_for_overwrite<Bounce>();
     const uint64_t bytes = std::min(block.end - position_, kSliceBytes - used);
@@ -146,8 +147,9 @@ class Payload {
   uint32_t crc_ = 0;
 };
 
-// Returns whether to ask the node for a zero-copy send. Returns false for badly aligned destination
-// buffers, because a zero-copy send within one host fills them slowly.
+// Returns whether to ask the node for a zero-copy send. The reply must be large, and most of the
+// destination buffers must be well aligned. Within one host, a zero-copy send into a misaligned
+// buffer is slow on some AMD CPUs.
 bool gains_from_zero_copy(std::span<const BlockMemory> targets) {
   uint64_t bytes = 0, slow_bytes = 0;
   for (const BlockMemory& target : targets) {
@@ -196,9 +198,9 @@ bool send_blocks(Exchange& exchange, GrantBatch& grants, std::span<const uint32_
   return exchange.ok();
 }
 
-// Receives one reply, and writes each block at `offset` in its destination. `copy_wait` is the
-// deadline for the payload.
-// REQUIRES: the statuses in `outcome` are initialised to kOk.
+// Receives one reply with block data, and verifies the checksums. Block i is written to blocks[i],
+// starting at byte `offset`.
+// REQUIRES: the caller has initialised the statuses in `outcome` to kOk.
 void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, ByteRange range,
                     uint64_t offset, const Deadline& copy_wait, GetOutcome* outcome) {
   wire::Blocks answer;
@@ -228,7 +230,7 @@ void receive_blocks(Exchange& exchange, std::span<const BlockMemory> blocks, Byt
   if (answer.any_too_small && answer.too_small < blocks.size())
     outcome->too_small = {answer.too_small, answer.blocks[answer.too_small].length};
   for (const size_t i : whose) outcome->bytes[i] += range.size(answer.blocks[i].length);
-  exchange.wait = copy_wait;
+  exchange.wait = copy_wait;  // The block data has its own deadline.
   for (Payload payload(Flow::kIn, std::move(coming)); !payload.finished();) {
     const size_t incomplete = payload.block();
     if (!exchange.receive_payload(payload.next())) {
@@ -278,8 +280,8 @@ class TcpPath final : public DataPath {
                          });
   }
 
-  // Saves a round trip by sending the blocks before the node has granted slots. The node rarely
-  // rejects them, because the master has already confirmed that they are new.
+  // Saves a round trip by sending the blocks before the node has confirmed that it wants them. The
+  // data is rarely wasted, because a cluster client has already skipped the blocks that are stored.
   std::optional<PutOutcome> put_unasked(const PutRequest& request, const Memories& blocks,
                                         const CallLimits& limits) override {
     const uint64_t bytes = total_bytes(blocks);
@@ -303,8 +305,8 @@ class TcpPath final : public DataPath {
       return client_.finish_put(*grants, 0, Io::kDone, {});
     }
     if (limits.waits && grants->lacks_room()) {
-      // Some blocks did not fit, so wait for space before committing. Blocks committed now could be
-      // evicted to make room for the rest of the same put.
+      // The node had room for only some of the blocks. If those were committed now, the node could
+      // evict them to make room for the rest. So wait for more room before committing any.
       wire::Written written;
       exchange.receive(&written);
       exchange.finish();
@@ -363,7 +365,8 @@ class TcpPath final : public DataPath {
       if (!exchange.ok()) failed.store(exchange.finish());
     });
     if (failed.load() == Io::kDone) return Status::kOk;
-    // After a failure it is unknown which bytes arrived, so none count as written.
+    // The transfer failed, and the client cannot tell which bytes arrived. Clear all the checksums,
+    // which marks the blocks as unwritten.
     for (const uint32_t item : items) std::ranges::fill(grants.items[item].parts, std::nullopt);
     return status_of(failed.load());
   }
@@ -385,7 +388,8 @@ class TcpPath final : public DataPath {
     });
     for (size_t i = 0; i < keys.size(); ++i) {
       if (outcome.statuses[i] != Status::kCorrupt) continue;
-      // Lease the corrupt block, because the corruption report identifies it by its lease.
+      // Tell the node that this block failed its checksum. That message needs a lease id, so lease
+      // the block first.
       Io io = Io::kDone;
       const auto leases = client_.lease(keys.subspan(i, 1), 0, false, session_.default_wait(), &io);
       if (leases->id == 0) continue;
@@ -413,8 +417,8 @@ class TcpPath final : public DataPath {
     return outcome;
   }
 
-  // A Read message asks for the same range of every block, so strided reads need blocks of equal
-  // length.
+  // A strided read fetches evenly spaced byte ranges, such as one TP rank's attention heads. Each
+  // request asks for the same range of every block, so the blocks must have equal lengths.
   bool reads_strides(const RemoteLeases& leases, ByteRange range) const override {
     return common_length(leases) >= range.stride;
   }
@@ -435,9 +439,9 @@ class TcpPath final : public DataPath {
   PutOutcome end_put(Exchange& exchange, RemoteGrants& grants, bool committing, wire::PutDone done,
                      const CallLimits& limits) {
     const Io io = exchange.finish();
-    // To find out whether the timed-out commit took effect, send an abort on another connection:
-    //   1. If the node still knows the put, the abort came first, and nothing was stored.
-    //   2. Otherwise the commit may have succeeded, and the outcome stays unknown.
+    // The commit timed out, so the blocks may or may not be stored. Try to abort the put over
+    // another connection. If the abort succeeds, nothing was stored. Otherwise the outcome stays
+    // unknown.
     if (io == Io::kTimedOut && committing) {
       const Deadline brief{monotonic_now() + timing.call.late_commit, limits.cancelled};
       wire::Commit abort;
@@ -457,16 +461,16 @@ class TcpPath final : public DataPath {
     return length;
   }
 
-  // Returns the chunk size for a put. At the measured rate, one chunk takes about an eighth of the
-  // time left until the deadline.
+  // A large put is committed in chunks, so that a timeout does not lose all of it. Returns a chunk
+  // size that takes about an eighth of the remaining time at the last measured speed.
   uint64_t chunk_bytes(const CallLimits& limits) const {
     const double bytes =
         static_cast<double>(limits.deadline - monotonic_now()) / 8 * put_rate_.load();
     return static_cast<uint64_t>(std::clamp<double>(bytes, kPutChunkBytesMin, kPutChunkBytesMax));
   }
 
-  // Sets to_send[i] to zero for each block that the node already holds, since those blocks need not
-  // be sent. Errors are ignored, because the put that follows reports them.
+  // Sets to_send[i] to zero if the node already holds block i. Such a block then does not count
+  // towards a chunk's size. Errors are ignored, because the put that follows reports them.
   void zero_held(std::span<const BlockKey> keys, std::span<uint64_t> to_send,
                  const CallLimits& limits) {
     wire::Held answer;
@@ -482,7 +486,7 @@ class TcpPath final : public DataPath {
     Flow flow;
     uint64_t bytes;
     size_t items, workers = 1;
-    // `paths` is null unless the transfer uses several network paths.
+    // `paths` is set only if the transfer uses several network paths.
     std::shared_ptr<NetworkPaths> paths{};
     std::vector<size_t> worker_paths{};  // Worker i uses network path worker_paths[i].
   };
@@ -521,8 +525,8 @@ class TcpPath final : public DataPath {
     });
   }
 
-  // Reads the blocks with one pipelined request per byte range. The `request` callback builds each
-  // message.
+  // Reads the blocks from the node, using the `request` callback to build each message. A read of
+  // several byte ranges sends one request per range, and pipelines the requests.
   template <class MakeRequest>
   GetOutcome fetch(const Memories& blocks, ByteRange range, uint64_t ranges,
                    const CallLimits& limits, MakeRequest&& request) {
@@ -542,8 +546,8 @@ class TcpPath final : public DataPath {
       const bool confirms = ranges == 1 && gains_from_zero_copy(own);
       const uint64_t ahead = 1 + kPipelineBytes / (64 + count * sizeof(uint64_t));
       do {
-        // Zero the bytes from the failed attempt, so that no partial data remains if the retry
-        // misses.
+        // On a retry, first zero what the failed attempt wrote. The block may be gone by now, and
+        // the caller must not be left with half of it.
         for (size_t i = 0; i < part.bytes.size(); ++i) {
           if (part.bytes[i] > 0) zero(own[i]);
         }
@@ -560,7 +564,8 @@ class TcpPath final : public DataPath {
       } while (exchange.fail_over());
       exchange.moved(Flow::kIn, std::reduce(part.bytes.begin(), part.bytes.end()));
       exchange.finish();
-      // Zero every failed block, so that the caller never sees partial or corrupt bytes.
+      // A failed block may have been partly received. Zero it, so that the caller never sees
+      // incomplete or corrupt data.
       for (size_t i = 0; i < count; ++i) {
         if (part.statuses[i] != Status::kOk && std::exchange(part.bytes[i], 0) > 0) zero(own[i]);
       }

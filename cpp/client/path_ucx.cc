@@ -2,20 +2,21 @@
 //
 // A put takes these steps:
 //   1. The client reserves slots, and copies and checksums the blocks into a staging buffer.
-//   2. The node reads the buffer into the slots and verifies the bytes.
-//   3. The client commits.
+//   2. The node reads the buffer into the slots.
+//   3. The client commits, and the node verifies the checksums.
+//
 // A get takes these steps:
 //   1. The client leases the blocks, and reads their slots into a staging buffer.
 //   2. It copies and verifies the bytes. The checksums reveal a slot that was reused meanwhile.
 //   3. It releases the lease.
 //
-// One buffer's worth of bytes is a "round". Several rounds run at once, so that reads overlap with
-// copies. Rounds are spread over the RDMA paths. A round whose path fails is retried on another
-// path, and finally over TCP.
+// A transfer is split into chunks, called rounds, that each fit into one staging buffer. Several
+// chunks move at once over the available NICs, so that RDMA overlaps with memory copies. If a NIC
+// fails, its chunk is retried on another NIC, and finally over TCP.
 //
-// GPU blocks use a page-locked staging buffer, or a GPU buffer with GPUDirect. The client's CPU
-// cannot checksum a GPU buffer, so the node handles the checksums. In that case, only the NICs' own
-// checks protect the bytes in transit.
+// Blocks on a GPU normally pass through a staging buffer in page-locked host memory. With
+// GPUDirect, the buffer is on the GPU, where the client cannot checksum it. Only the node computes
+// checksums then, so the client relies on the NICs to detect corruption in transit.
 #include <algorithm>
 #include <atomic>
 #include <numeric>
@@ -32,13 +33,14 @@ namespace {
 // kRoundBytesMin is the minimum chunk size when a transfer is split over several RDMA paths.
 constexpr uint64_t kRoundBytesMin = uint64_t{512} << 10;
 
-// A Round is one chunk of a transfer, small enough for a staging buffer. It covers the same byte
-// range of blocks [first, end). A block larger than the buffer takes several rounds, and is split
-// at checksum boundaries.
+// A Round is one chunk of a transfer, small enough for a staging buffer. It usually holds several
+// blocks, with the indices [first, end). A block that is larger than the buffer is split into
+// several rounds, at checksum boundaries.
 struct Round {
   size_t first, end;
   ByteRange range;
-  uint64_t offset;  // `offset` is the position of these bytes in the caller's block.
+  // If a large block is split, `offset` is where this chunk starts in the caller's buffer.
+  uint64_t offset;
   uint64_t bytes;
 };
 
@@ -67,8 +69,9 @@ std::vector<Round> split_into_rounds(const std::vector<uint64_t>& sizes, ByteRan
   return rounds;
 }
 
-// Describes where a block's byte range lies in the staging buffer. An extent list must start at
-// byte 0 of the block, so a dummy extent covers any bytes before the range.
+// Tells the copy routines where a block's bytes are in the staging buffer. The routines expect a
+// list of memory ranges that begins with byte 0 of the block. If the transfer starts later in the
+// block, a dummy first entry stands for the skipped bytes.
 Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
   if (range.first == 0) return {{offset, bytes}};
   return {{0, range.first}, {offset, bytes}};
@@ -79,7 +82,7 @@ Extents staged_extents(uint64_t offset, ByteRange range, uint64_t bytes) {
 uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
                    std::vector<RemoteMemory::Piece>* pieces) {
   const uint64_t end = range.end(block.length);
-  uint64_t start = 0;  // The current extent starts at this offset in the block.
+  uint64_t start = 0;  // `start` is the offset within the block at which `extent` begins.
   for (const Extent& extent : block.extents) {
     const uint64_t from = std::max(range.first, start);
     const uint64_t to = std::min(end, start + extent.bytes);
@@ -90,8 +93,8 @@ uint64_t add_reads(const Found& block, ByteRange range, uint8_t* target,
   return end - range.first;
 }
 
-// Stores the checksums computed by the node in `grants`. They arrive as one flat list, covering
-// `range` of each block in turn.
+// With GPUDirect, the node computes a put's checksums and returns them as one flat list. This
+// function assigns each checksum to its block in `grants`.
 void take_checksums(std::span<const uint32_t> checksums, ByteRange range, uint64_t part_bytes,
                     GrantBatch* grants) {
   auto next = checksums.begin();
@@ -160,8 +163,8 @@ class UcxPath final : public DataPath {
                          : lanes + remote_memory->gpus();
   }
 
-  // Strided reads, which select one rank's attention heads, must go through host memory. UCX
-  // fetches whole blocks, and the CPU then extracts the heads.
+  // Returns whether the caller may pass blocks in GPU memory. A read of only some attention heads
+  // needs host memory instead, because UCX fetches whole blocks and the CPU extracts the heads.
   bool takes_gpu(const Device& device, ByteRange range) override {
     if (device.paths().direct()) return range.stride == 0;
     const auto remote_memory = session_.remote_memory(session_.incarnation());
@@ -180,7 +183,7 @@ class UcxPath final : public DataPath {
   Status write(RemoteGrants& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override {
     const auto remote_memory = session_.remote_memory(grants.incarnation);
-    // The node that granted the slots is gone.
+    // The session has ended, so the reserved slots are no longer valid.
     if (remote_memory == nullptr) return Status::kUnavailable;
     const size_t paths = remote_memory->paths().for_slices(Flow::kOut).size();
     if (paths == 0 && gpu_of(blocks) == nullptr) return tcp_->write(grants, blocks, range, limits);
@@ -188,8 +191,8 @@ class UcxPath final : public DataPath {
     std::vector<uint64_t> sizes(blocks.size());
     for (size_t i = 0; i < sizes.size(); ++i)
       sizes[i] = grants.statuses[i] == Status::kOk ? range.size(grants.items[i].length) : 0;
-    // Saves normally pause to let loads go first. Disable that within a chunk, because the paused
-    // save would block the copy threads that the loads need.
+    // A save normally pauses to let loads go first. A save that paused in the middle of a chunk
+    // would occupy a copy thread that the loads need. So turn pausing off within chunks.
     CallLimits own = limits;
     own.yield_until = 0;
     std::atomic<Status> failed{Status::kOk};
@@ -242,7 +245,7 @@ class UcxPath final : public DataPath {
 
  private:
   // Processes a transfer's chunks in parallel on the copy threads. All chunks of one block go to
-  // the same thread. Between blocks, a save yields the threads to pending loads.
+  // the same thread.
   void overlap(const std::vector<Round>& rounds, const Memories& blocks, const CallLimits& limits,
                const std::function<void(std::span<const Round>)>& work) {
     std::vector<std::span<const Round>> runs;
@@ -253,6 +256,7 @@ class UcxPath final : public DataPath {
     while (!runs.empty()) {
       limits.yield_to_loads();
       client_.copier().run(runs.size(), false, [&](size_t i) {
+        // If loads are waiting, a save gives up this thread. The outer loop resumes the save later.
         if (limits.must_yield() && !limits.stopped()) return;
         std::optional<Device::Current> context;
         if (const GpuCall* const call = gpu_of(blocks)) context.emplace(call->device());
@@ -279,9 +283,8 @@ class UcxPath final : public DataPath {
     return status != Status::kOk ? status : status_of(io);
   }
 
-  // Copies one chunk into the staging buffer, and asks the node to fetch it by RDMA. `*moved`
-  // receives the result of that fetch. A failed fetch is safe to retry, because the node stops
-  // reading before it replies.
+  // Copies one chunk into the staging buffer, and asks the node to read it by RDMA. Without an RDMA
+  // path, the chunk is sent over TCP. `*moved` tells the caller whether the chunk arrived.
   Status write_from(const UcxBuffers::Buffer& buffer, RemoteMemory& remote_memory,
                     std::optional<size_t> path, GrantBatch& grants, const Round& round,
                     const Memories& blocks, const CallLimits& limits, Io* moved) {
@@ -292,7 +295,8 @@ class UcxPath final : public DataPath {
     message.source = reinterpret_cast<uintptr_t>(buffer.slots.memory);
     message.key = buffer.key;
     uint64_t at = 0;
-    // Build a temporary batch whose slots point into the staging buffer.
+    // The copy routines normally write to the node's slots. `staged` describes the same blocks, but
+    // redirects the writes to the staging buffer.
     GrantBatch staged;
     staged.items = slice(grants.items, round.first, round.end);
     staged.statuses = slice(grants.statuses, round.first, round.end);
@@ -317,19 +321,22 @@ class UcxPath final : public DataPath {
     if (path) {
       remote_memory.address(*path, &message);
       message.wait_ns = RemoteMemory::one_try(wait).deadline - monotonic_now();
-      // If this request times out, the node may still read the buffer after another put has reused
-      // it. The wrong bytes are harmless, because timed-out blocks are never committed.
+      // If this request times out, another put may reuse the buffer while the node is still reading
+      // it. The node then gets wrong data. That is harmless, because timed-out blocks are never
+      // committed.
       Exchange exchange(session_, wait);
       exchange.send(message);
       exchange.receive(&fetched);
-      // If the TCP connection fails over, the node cancels its RDMA read, so treat the read as
-      // failed.
+      // If the TCP connection broke and was replaced, the node has abandoned this request. Treat
+      // the RDMA read as failed.
       if (exchange.fail_over()) fetched.status = Status::kUnavailable;
       io = exchange.finish();
     } else {
       io = send_round(message, {buffer.slots.memory, round.bytes}, wait);
     }
     if (io != Io::kDone) return status_of(io);
+    // The caller can safely retry a failed RDMA read, because the node stops reading before it
+    // replies.
     *moved = fetched.status == Status::kOk ? Io::kDone : Io::kLost;
     if (*moved != Io::kDone) return Status::kOk;
     if (buffer.slots.on_gpu)
@@ -363,14 +370,15 @@ class UcxPath final : public DataPath {
     return exchange.finish();
   }
 
-  // Reads one chunk through a staging buffer. Returns true if it used GPUDirect, in which case the
-  // caller must still have the node verify the checksums.
+  // Reads one chunk through a staging buffer, and returns whether GPUDirect was used. The client
+  // cannot verify checksums with GPUDirect, so the caller must then ask the node to do that.
   bool read_round(Routing& routing, const RemoteLeases& leases, size_t first, const Round& round,
                   const Memories& blocks, const CallLimits& limits, std::atomic<Io>* failed,
                   GetOutcome* outcome) {
     GpuCall* const gpu = gpu_of(blocks);
     UcxBuffers::Buffer buffer;
-    // Build a temporary batch whose slots point into the staging buffer.
+    // The copy routines normally read from the node's slots. `staged` describes the same blocks,
+    // but redirects the reads to the staging buffer.
     LeaseBatch staged;
     const auto move = [&](std::optional<size_t> path, const Deadline& wait, bool* on_gpu) {
       buffer = {};
@@ -414,11 +422,12 @@ class UcxPath final : public DataPath {
     return buffer.slots.on_gpu;
   }
 
-  // Asks the node to verify the blocks that failed their checksum on the client. With GPUDirect
-  // (the `unseen` flag), the client cannot compute checksums, so the node verifies every block.
-  // Returns false if the lease was revoked.
+  // Asks the node to check its own copy of the blocks that the client could not verify. Returns
+  // false if the lease turns out to be revoked.
   bool verify_at_node(const RemoteLeases& leases, size_t first, const Round& round, bool unseen,
                       const Memories& blocks, const CallLimits& limits, GetOutcome* outcome) {
+    // Normally the node checks only blocks with a checksum mismatch. After a GPUDirect read
+    // (`unseen`), the client has verified nothing, so the node checks every block.
     const auto unsure = [&](Status status) {
       return status == Status::kCorrupt || (unseen && status == Status::kOk);
     };

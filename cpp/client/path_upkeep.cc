@@ -12,8 +12,8 @@ Nanos stall_within(const Deadline& wait) {
                     timing.network.stall_max);
 }
 
-// Opens a connection on one network path. If `probes` is set, it checks that large packets get
-// through before reporting the path to the node as healthy.
+// Opens a connection on one network path. If `probes` is set, it first tests the connection with a
+// large message, because a path with a wrong MTU delivers only small packets.
 std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialOptions wanted,
                                    const Deadline& wait, Failure* failure, bool probes) {
   paths.aim(path, &wanted);
@@ -27,6 +27,7 @@ std::unique_ptr<Link> open_on_path(NetworkPaths& paths, size_t path, Link::DialO
       return nullptr;
     }
   }
+  // This call tells the node that the path is healthy, so it must come after the MTU test.
   link->take_path(path, paths.number(path));
   return link;
 }
@@ -69,8 +70,8 @@ void PathUpkeep::probe() {
     const Deadline wait = session_.default_wait(8 * timing.network.stall_max);
     auto link = open_on_path(*paths, path, wanted, wait, &failure, true);
     if (failure.io == Io::kCancelled) return;
-    // The node no longer knows this session, so close the control connection to force a reconnect.
-    // The node's own disconnect may have been lost on a dead network path.
+    // The node has ended this session. The control connection can still look open here, because its
+    // network path may be dead. Close it, so that the client reconnects.
     if (failure.is_refusal(wire::Why::kSession) && paths->has_worked(path)) {
       lock.lock();
       if (incarnation == session_.incarnation()) control.reset();
@@ -96,8 +97,8 @@ void PathUpkeep::leave_failed() {
   lock.unlock();
   if (moves) move_control();
   wire::Severed severed;
-  // Ask the node to close the connections on failed paths. If that fails, TCP keepalive closes
-  // them.
+  // The node would not notice if the client closed a connection on a dead network path. So ask the
+  // node, over a working path, to close its end. If this request fails, TCP keepalive cleans up.
   for (const auto& link : stranded) {
     if (session_.ask(link->severing(), &severed, session_.default_wait(), true) != Io::kDone)
       return;
@@ -106,10 +107,9 @@ void PathUpkeep::leave_failed() {
     Exchange(session_, session_.default_wait()).send(wire::Ping{paths->number(path), true});
 }
 
-// Moves the control connection to a working path, because losing it would end the session.
-//   1. The client sends a Sever request on a new connection.
-//   2. The node closes the old control connection, and uses the new one instead.
-//   3. Without a reply, the new connection stays open in claimants_ until a later attempt succeeds.
+// A session ends when its control connection is lost. This function keeps the session alive after
+// that connection's network path has failed. It takes a connection on a working path, and asks the
+// node to make that one the control connection.
 void PathUpkeep::move_control() {
   Io failed = Io::kDone;
   NodeSession::Connection next = session_.take(session_.default_wait(), &failed, true, {});

@@ -12,7 +12,7 @@ class NodeSession;
 
 class RemoteMemory;
 // Warns if several paths share a NIC, or if none of the user's preferred NICs is in use.
-// `has_choice` says whether the user has listed any.
+// `has_choice` is true if the user has listed preferred NICs and the node is on another host.
 void warn_of_nics(const std::string& node, const NetworkPaths* paths, RemoteMemory* remote_memory,
                   bool has_choice);
 
@@ -31,8 +31,9 @@ class PathUpkeep {
   void move_control();
 
   NodeSession& session_;
-  // If a request to replace the control connection gets no reply, the new connection is kept open
-  // in this list, because the node may already be using it. The session's mutex guards the list.
+  // claimants_ holds connections that asked to become the control connection, but got no reply. The
+  // node may have accepted one of them, so they stay open until a later attempt succeeds. The
+  // session's mutex guards the list.
   ConnectionPool::Links claimants_;
 };
 

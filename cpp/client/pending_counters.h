@@ -30,8 +30,8 @@ class PendingCounters {
     quiet_until_ = now + timing.session.maintenance_busy;
     return true;
   }
-  // Passes any queued counters to `send`, after waiting for a concurrent flush. If `send` returns
-  // false, nothing was sent, and the counters are queued again.
+  // Passes the queued counters to `send`. If `send` returns false, they were not sent and go back
+  // into the queue. Concurrent flushes run one after another.
   void flush(const std::function<bool(wire::ClientCounters&)>& send) {
     const std::lock_guard sending(sending_);
     std::unique_lock lock(mutex_);

@@ -13,8 +13,9 @@ namespace kvstore {
 class PendingReleases {
  public:
   struct PendingRelease {
-    Id attempt;          // If `lease` is zero, the put with this attempt id is aborted.
-    uint64_t lease = 0;  // If not zero, this lease is released.
+    // An entry either aborts a put or releases a lease. `attempt` is the id of the put to abort.
+    Id attempt;
+    uint64_t lease = 0;  // `lease` is the id of the lease to release, or zero to abort a put.
     uint64_t incarnation = 0;
   };
   void add(const PendingRelease& pending_release) {
@@ -25,7 +26,7 @@ class PendingReleases {
   bool flush(const std::function<bool(const PendingRelease&)>& send) {
     std::unique_lock lock(mutex_);
     while (!pending_releases_.empty()) {
-      // The index stays valid without the lock, because other threads only append.
+      // `last` still refers to the same entry after unlocking, because other threads only append.
       const auto last = std::ssize(pending_releases_) - 1;
       const PendingRelease pending_release = pending_releases_.back();
       lock.unlock();
@@ -35,9 +36,9 @@ class PendingReleases {
     }
     return true;
   }
-  // Sends the queued lease releases without waiting for replies, so that even a frozen node gets
-  // them when it resumes. An unreleased zero-copy view would hold its blocks until this process
-  // exits.
+  // Sends up to kUnreadMax queued lease releases when the client closes. Otherwise the node could
+  // keep blocks leased for zero-copy views until this process exits. The call does not wait for
+  // replies, so it also works if the node is hung and reads the messages later.
   void write_releases(Link& control, uint64_t incarnation) const {
     const std::lock_guard lock(mutex_);
     for (const PendingRelease& pending_release :

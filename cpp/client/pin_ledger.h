@@ -40,7 +40,7 @@ class PinLedger {
   }
 
   struct Unpins {
-    // Each session maps to the indices of the keys to unpin there.
+    // For each node, `items` lists the indices of the keys to unpin there.
     std::map<Place, std::vector<size_t>> items;
     std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
   };
@@ -65,19 +65,20 @@ class PinLedger {
 
  private:
   struct Pin {
-    std::set<Place> places;  // The pin is held in these sessions, one per replica.
+    std::set<Place> places;  // `places` lists the nodes that hold this pin, one per replica.
     Nanos expires = kNever;
   };
-  // Expired pins stay on record until there are kSweepMin keys. Without the record, unpinning an
-  // expired pin would release another pin on the same key.
+  // Expired pins are remembered until the ledger has at least this many keys. The application may
+  // still unpin a key after its pin has expired. If the ledger had forgotten that pin, the call
+  // would release the key's persistent pin instead.
   static constexpr size_t kSweepMin = 65536;
   void sweep(Nanos now) {
     std::erase_if(pins_, [&](const auto& row) { return row.second.back().expires < now; });
     sweep_at_ = std::max(kSweepMin, 2 * pins_.size());
   }
 
-  // Each key has a stack of pins, and an unpin pops the top one. A pin with a TTL goes to the
-  // bottom, because nodes release such pins last.
+  // A key can be pinned several times, so each key has a stack of pins. An unpin pops the top one.
+  // Nodes release a pin with a TTL last, so such a pin goes to the bottom of the stack.
   std::unordered_map<BlockKey, std::vector<Pin>, HashKey> pins_;
   size_t sweep_at_ = kSweepMin;
 };

@@ -1,10 +1,12 @@
 // PutPlacement is the state machine that chooses the nodes for a put's new blocks.
 //
+// The caller drives a put in a loop:
 //   1. next() returns a node and the blocks to put there.
 //   2. The caller sends the put, and passes the statuses to on_result().
 //   3. Failed blocks move on to the next node, until every block has one copy.
-//   4. The steps repeat for each further replica. Nodes that had no free space, or took only some
-//      of the blocks, are tried again then.
+//
+// Further replicas are placed in the same way as the first copy. A node that was full or took only
+// some of the blocks gets another chance with the next replica.
 //
 // Threads: an object belongs to one thread. It does no I/O and reads no clock.
 #pragma once
@@ -22,22 +24,24 @@ inline bool is_held(Status status) { return status == Status::kOk || status == S
 
 class PutPlacement {
  public:
-  // Nodes are numbered in order of preference (values/placement.h). `items` must be sorted.
+  // `items` lists the indices of the blocks to place, in ascending order. The caller numbers the
+  // nodes by preference, so node 0 is tried first (values/placement.h).
   PutPlacement(size_t num_nodes, std::vector<size_t> items, unsigned replicas, bool chain);
 
   struct Step {
     size_t node = 0;
-    // `items` has the indices of the blocks to send. For a prompt, they are consecutive.
+    // `items` lists the indices of the blocks to send. If the blocks belong to one prompt, the list
+    // has no gaps.
     std::vector<size_t> items;
     bool is_first_copy = false;
     bool has_others = false;  // If set, there are other nodes to fail over to.
     bool waits = false;       // If set, the put should wait for space on this node.
   };
   std::optional<Step> next();
-  // Records a node's status for each block of the step. If there are fewer statuses than blocks,
-  // the remaining blocks were not sent.
+  // Records the result of a put to one node, with one status per block. If `statuses` is too short,
+  // the remaining blocks count as not sent.
   void on_result(const Step& step, std::span<const Status> statuses);
-  // Returns how many copies every block has so far.
+  // Returns how many complete copies of the put's blocks have been stored so far.
   unsigned replicas() const { return replicas_; }
 
  private:
@@ -51,11 +55,13 @@ class PutPlacement {
   const unsigned wanted_;
   const bool chain_;
   std::deque<Visit> order_;
-  // answered_ lists the nodes that have responded, which are candidates for the next replica.
+  // answered_ lists the nodes that responded but did not take all the blocks. They are candidates
+  // for the next replica.
   std::vector<size_t> answered_;
   // held_[n][i] says whether node n has block i. A row stays empty until its node has a block.
   std::vector<std::vector<bool>> held_;
-  std::vector<size_t> left_;  // These blocks still need the replica that is being placed.
+  // Replicas are placed one at a time. left_ lists the blocks that still lack the current replica.
+  std::vector<size_t> left_;
   unsigned replicas_ = 0;
   bool failed_ = false;  // If set, a block has failed with an error that no retry can fix.
 };

@@ -113,8 +113,8 @@ Io RemoteMemory::ask_for_keys(Link& node) {
   return io;
 }
 
-// Polls the node until it has registered its pool for RDMA and returns the remote keys. There is no
-// deadline, since registering a large pool takes minutes.
+// The node has no RDMA remote keys until it has registered its pool. This function polls the node
+// for the keys. It has no deadline, because registering a large pool takes minutes.
 Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
   const std::lock_guard lock(asking_);
   if (!awaits_keys()) return Io::kDone;
@@ -134,8 +134,8 @@ Io RemoteMemory::wait_for_keys(const Link::DialOptions& node) {
 // ---- probes ------------------------------------------------------------------------------------
 
 void RemoteMemory::probe(const std::optional<Link::DialOptions>& node) {
-  // Probing needs the node's RDMA keys. A failure to fetch them is not reported here, because the
-  // next request on link_ fails anyway.
+  // A probe needs the node's RDMA remote keys, so fetch them first. A connection error can be
+  // ignored here: the caller shares this connection, and sees the error on its next request.
   if (!node && awaits_keys() && (ask_for_keys(*link_) != Io::kDone || awaits_keys())) return;
   const std::lock_guard lock(mutex_);
   for (const size_t path : paths_.due()) {
@@ -162,7 +162,8 @@ size_t RemoteMemory::first_choice(size_t path) const {
   return same == nics_.end() ? path : static_cast<size_t>(same - nics_.begin());
 }
 
-// Tries the node's NICs, beginning with the first choice, until one works or two have timed out.
+// Finds a NIC of the node that this local NIC can reach by RDMA. It tries the node's NICs in turn,
+// and gives up after two timeouts.
 void RemoteMemory::connect(size_t path, size_t probes,
                            const std::optional<Link::DialOptions>& node) {
   Pair& pair = pairs_[path];
@@ -249,7 +250,8 @@ Io RemoteMemory::let_node_read_back(size_t path, const Link::DialOptions& node,
     message.wait_ns = wait.deadline - monotonic_now();
     io = link->ask(message, &fetched, wait);
     if (io != Io::kDone || fetched.status != Status::kOutOfSpace) break;
-    // The node is serving too many probes, so wait and retry.
+    // The node limits how many RDMA test reads it runs at once, and has reached that limit. Wait
+    // and retry.
     std::this_thread::sleep_for(std::chrono::nanoseconds(kIoSlice));
     if (io = check_deadline(wait); io != Io::kDone) break;
   }

@@ -1,8 +1,10 @@
 // RemoteMemory reads a node's pool over UCX. Each local NIC forms one path (network_paths.h), and
 // is paired with one of the node's NICs.
 //
-// A path carries reads only after a probe has connected it, so no call waits for a connection.
-// While the node is still registering its pool for RDMA, the probes wait for its remote keys.
+// Background threads, called probes, connect and test each NIC before it is used. A read therefore
+// never waits for an RDMA connection. If the node is still registering its pool for RDMA, the
+// probes wait for it to finish.
+//
 // Threads: all methods are thread-safe. Each probe runs on its own thread.
 // Ownership: the destructor stops and joins the probe threads.
 #pragma once
@@ -29,7 +31,8 @@ class RemoteMemory {
     std::string node;
     Fabrics fabrics;  // These UCX contexts come from Fabric::open_all().
     Home home;
-    Nanos timeout = 0;  // `timeout` is the minimum time allowed for a path's first connection.
+    // A NIC's first RDMA connection can be slow. The client waits at least `timeout` for it.
+    Nanos timeout = 0;
     // If set, open() fails unless the remote node has an RDMA NIC. Nodes set this flag when they
     // copy blocks from each other.
     bool only_nics = false;
@@ -40,10 +43,11 @@ class RemoteMemory {
   ~RemoteMemory();
 
   // ---- probing the paths
-  // Starts the RDMA probes that are due. If `node` is given, they also check that the node can read
-  // this process's memory, as a put requires.
-  // REQUIRES: if `node` is not given, the connection passed to open() is still open and idle,
-  // because it may be used to request the RDMA keys.
+  // Starts the background RDMA connection tests that are due. A put needs the node to read the
+  // client's memory. To test that direction too, pass the node's address in `node`.
+  //
+  // REQUIRES: if `node` is nullopt, the connection passed to open() must still be open and idle.
+  // probe() may use that connection to fetch the RDMA remote keys.
   void probe(const std::optional<Link::DialOptions>& node);
   // Waits until an RDMA path is up or all probes have failed. A timeout is not an error while the
   // node is still registering its memory for RDMA: blocks then go over TCP until the node is ready.
@@ -57,16 +61,18 @@ class RemoteMemory {
   std::vector<wire::Ping> take_updates();
 
   // ---- moving bytes
-  // Returns the deadline for one attempt, leaving time to retry on another path and over TCP.
+  // Returns the deadline for one RDMA read. It leaves the call enough time to retry on another NIC,
+  // and then over TCP.
   static Deadline one_try(Deadline call);
   struct Piece {
     uint8_t* target;
-    Extent source;  // The extent is relative to the node's segment.
+    Extent source;  // `source` is the byte range to read within the node's pool.
   };
   // Reads the pieces from the node's pool, and stops at the first failure.
   // REQUIRES: the path has been up at least once.
   Io read(size_t path, std::span<const Piece> pieces, const Deadline& wait);
-  // Fills in `message` so that the node reads over this path.
+  // In a put, the node reads the client's memory by RDMA. This function tells the node, through
+  // `message`, which pair of NICs to use.
   void address(size_t path, wire::Fetch* message) const;
   Fabric& fabric(size_t path) const { return *options_.fabrics[path]; }
 
@@ -85,7 +91,7 @@ class RemoteMemory {
     // mutex_ guards the fields below.
     std::thread probe;
     bool probing = false;
-    size_t probes = 0;  // `probes` counts the finished probes.
+    size_t probes = 0;  // `probes` is the number of times that this local NIC has been tested.
     std::string lanes;
     std::string error;  // `error` says why the last probe failed.
     uint64_t reported_sent = 0, reported_received = 0;
@@ -106,7 +112,7 @@ class RemoteMemory {
   // The node's NIC list is never empty. If UCX chooses the NICs, it has one unnamed entry.
   const std::vector<wire::Nic> nics_;
   const uint64_t blocks_;  // blocks_ is the pool's base address in the node's process.
-  // If set, the node supports probes in which it reads this process's memory.
+  // reads_back_ is true if the node is new enough to make a test read of this process's memory.
   const bool reads_back_;
   const size_t turn_ = random_id().low >> 1;
   NetworkPaths paths_;
@@ -115,7 +121,8 @@ class RemoteMemory {
   std::atomic<bool> has_keys_{false};
   // piece_bytes_ and pieces_ are constant once has_keys_ is set.
   uint64_t piece_bytes_ = 0;
-  std::vector<wire::PieceKeys> pieces_;  // Each of the node's NICs has its own remote keys.
+  // pieces_[i] holds the RDMA remote keys for reading the pool through the node's NIC i.
+  std::vector<wire::PieceKeys> pieces_;
   std::atomic<bool> ending_{false};
   // no_gpus_ says why GPUDirect is off. It is "" if GPUDirect was not requested, and null if it is
   // on.
