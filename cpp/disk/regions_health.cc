@@ -11,7 +11,8 @@ namespace {
 
 // A disk counts as hung if it completes none of its pending requests for this long.
 constexpr Nanos kSilence = 5'000 * kMillisecond;
-constexpr unsigned kFailedReadsMax = 4;  // This many consecutive read errors take a disk offline.
+// A disk is taken offline after 4 reads in a row have failed.
+constexpr unsigned kFailedReadsMax = 4;
 
 }  // namespace
 
@@ -89,7 +90,7 @@ void Regions::close() {
   hold_back();
   {
     const std::lock_guard lock(mutex_);
-    closed_ = true;  // No region write starts after this point.
+    closed_ = true;  // From here on, no new write of blocks to this disk starts.
     const auto writes = [](const Region& region) { return region.state == State::kWriting; };
     // If writes are still pending, the file stays locked. A hung disk could complete them later,
     // and overwrite the data of the file's next user.

@@ -11,8 +11,8 @@ namespace {
 
 constexpr std::chrono::milliseconds kLookAtJournal{20};
 
-// Returns the blocks that the journal lists for a region, except removed ones. Returns nullopt if
-// the region's entry is corrupt.
+// Reads a disk region's block list from the journal, and leaves out deleted blocks. Returns nullopt
+// if the list is corrupt.
 std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
                                     const Regions::Space& space, const StampClock& clock) {
   std::optional<RegionTable> found(std::in_place);
@@ -33,8 +33,9 @@ std::optional<RegionTable> table_of(uint32_t region, const RegionLines& lines,
   return found;
 }
 
-// Reassigns an old region's blocks to new regions after the region size has changed to `to_bytes`.
-// `begin` is the old region's byte offset. No data moves on disk.
+// A disk is divided into equal regions, and the region size has changed since the last run. This
+// function works out which new region each block falls into. No data moves on disk. `begin` is the
+// old region's byte offset, and `to_bytes` is the new size.
 void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
                std::map<uint32_t, RegionTable>* cut) {
   for (RegionTable::Line& line : table.lines) {
@@ -48,13 +49,14 @@ void cut_again(uint64_t begin, RegionTable table, uint64_t to_bytes,
 
 }  // namespace
 
-// Writes the region's current block list to the journal. This also drops the region's tombstones,
-// which would otherwise hide new blocks that reuse the same positions.
+// Writes the list of a disk region's blocks to the journal.
 void Regions::note_region(uint32_t number) {
   const RegionTable table = regions_[number].table(true);
   regions_[number].has_spared = false;
   if (table.lines.empty()) return note_absence(number);
   note_change(journal_key('r', number), table.encode(), false);
+  // The journal's 'x' entries say which block indexes were deleted. New blocks may reuse those
+  // indexes and would look deleted too, so erase the entries.
   note_change(journal_key('x', number), std::nullopt, false);
   journal_metadata(number, table);
 }
@@ -83,10 +85,9 @@ void Regions::note_absence(uint32_t number) {
     note_change(journal_key(letter, number), std::nullopt, true);
 }
 
-// Starts evicting blocks from a region. These steps keep a restart from restoring them:
-//   1. This function journals the region's block list without those blocks.
-//   2. Once that list is durable, leaving() returns the blocks, and the caller erases them.
-//   3. make_ready() lets new blocks overwrite their space.
+// Starts evicting blocks from a disk region. A restart must not bring the blocks back, so they are
+// first deleted from the journal. Once that change is durable, the caller gets the blocks from
+// leaving() and erases them. Finally, make_ready() frees their space.
 void Regions::begin_leaving(uint32_t number) {
   Region& region = regions_[number];
   for (Place& place : region.places) {
@@ -168,14 +169,14 @@ void Regions::journaled(uint64_t number) {
     const std::lock_guard lock(mutex_);
     going = going_ > journaled_;
   }
-  // If this transaction deleted blocks, save its number in the file header. Startup uses it to
-  // reject an outdated journal, which would bring those blocks back.
+  // Restarting with an outdated journal would bring deleted blocks back. So after a deletion, save
+  // the journal's transaction number in the data file. Startup rejects any older journal.
   const int error = going ? file_->write_number(number) : 0;
   const std::lock_guard lock(mutex_);
   if (error != 0) turn_off("the journal's transaction number cannot be written", error);
   journaled_ = number;
   write_done_.notify_all();
-  // Wake the background thread, which may be waiting for this transaction to finish an eviction.
+  // An eviction may have been waiting for this journal write, so wake the background thread.
   common_->want_work();
 }
 
@@ -217,8 +218,8 @@ uint64_t Regions::begin_restore(const JournalTable& head) {
   const std::lock_guard lock(mutex_);
   count_from(journal_number(head, "number"));
   if (cut.differs) {
-    // The region layout has changed, so delete the journal's old region entries. The new entries
-    // are written in the same transaction.
+    // The last run divided the disk into regions differently, so the journal's per-region entries
+    // no longer fit. Delete them. The same transaction will write their replacements.
     for (const char* letter : {"r", "x", "u"}) note_change(letter, std::nullopt, true);
   }
   if (cut.differs || header.num_regions != regions_.size())
@@ -260,7 +261,8 @@ void Regions::restore(const RegionLines& lines, const Space& space, const Know& 
   }
 }
 
-// The region is built without the lock, so that several threads can restore one disk.
+// Rebuilds the in-memory block list of a disk region at startup. Most of the work happens outside
+// the lock, so that several threads can restore one disk.
 void Regions::restore_region(uint32_t number, const RegionTable& table) {
   Region region;
   region.generation = region.written_generation = table.generation;

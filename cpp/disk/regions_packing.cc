@@ -1,12 +1,12 @@
-// This file compacts ("packs") a region whose free space is too fragmented for a large block.
-// Blocks move on disk only during compaction:
+// This file compacts ("packs") a disk region whose free space is too fragmented for a large block.
+// Blocks move on disk only during compaction.
 //
-//   1. The blocks chosen for eviction are evicted as usual.
-//   2. The remaining blocks are read back to back into a buffer, which serves reads meanwhile.
-//   3. The buffer is written to the start of the region, and the new offsets are journaled.
+// Compaction runs after the usual eviction. It reads the region's surviving blocks into one buffer,
+// which serves reads meanwhile. It then writes the buffer to the start of the region, and saves the
+// new offsets in the journal.
 //
-// It is safe to delete a block while compaction moves it, because the journal identifies the block
-// by its index, which does not change.
+// It is safe to delete a block while compaction moves it. The journal records a deletion by block
+// number, and compaction changes only the block's byte offset.
 //
 // A crash during compaction is safe: any overwritten block fails its checksum and becomes a cache
 // miss.

@@ -9,8 +9,9 @@ namespace {
 
 using Fate = DiskPlace::Fate;
 
-constexpr uint64_t kFairGapShare = 8;  // A region is worth reusing once 1/8 of it is reclaimable.
-// One choose() call normally marks at most this many regions' worth of blocks for eviction.
+// A disk region is worth writing to again once 1/8 of it is free or marked for eviction.
+constexpr uint64_t kFairGapShare = 8;
+// One choose() call normally stops after it has marked 2 * region_bytes_ bytes for eviction.
 constexpr uint64_t kVictimRegions = 2;
 constexpr unsigned kRegionsTried = 16;
 
@@ -20,9 +21,9 @@ Stamp heap_stamp(const DiskPlace& place) { return place.used != 0 ? place.used :
 
 }  // namespace
 
-// NextVictims yields SSD blocks in eviction order, which is LRU by default. The adaptive policy
-// evicts very old blocks first, and then blocks marked evict-first. DRAM uses the same order
-// (eviction/victims.h).
+// NextVictims yields SSD blocks in eviction order, which is LRU by default. Under the adaptive
+// policy, blocks past their maximum age come first, and blocks marked evict-first come next. DRAM
+// uses the same order (eviction/victims.h).
 class ReuseOrder::NextVictims {
  public:
   NextVictims(ReuseOrder& order, const std::optional<PlanTerms>& plan, const Spaces* only)
@@ -183,8 +184,8 @@ std::optional<uint32_t> ReuseOrder::choose(const Request& request) {
   return best_region(request);
 }
 
-// Returns a region in which an over-quota tenant's blocks are already marked for eviction. Reusing
-// that region avoids marking more blocks than necessary.
+// An earlier call may have marked blocks of an over-quota tenant for eviction. Returns a disk
+// region that still holds such blocks, so that they are evicted before any more are marked.
 std::optional<uint32_t> ReuseOrder::region_with_victims_over_quota(const Request& request) {
   unsigned tried = 0;
   for (const std::string* const space : request.over_quota) {
@@ -254,7 +255,9 @@ void ReuseOrder::force_gap(uint32_t region, uint64_t bytes) {
   }
   std::ranges::sort(retained, {}, [&](uint32_t position) { return places[position].offset; });
   std::span<const uint32_t> fewest = retained;
-  uint64_t begin = 0;  // The candidate gap starts at this offset.
+  // Slide a window of `bytes` bytes over the disk region, and find where it overlaps the fewest
+  // blocks. `begin` is the start of the window.
+  uint64_t begin = 0;
   for (size_t first = 0, end = 0; begin + bytes <= region_bytes_; ++first) {
     while (end < retained.size() && places[retained[end]].offset < begin + bytes) ++end;
     if (end == first) return;

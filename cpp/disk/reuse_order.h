@@ -1,17 +1,18 @@
-// ReuseOrder chooses which blocks to evict from a disk, and which region to reuse next. The caller
-// does the eviction.
+// A disk is divided into equal pieces, called regions. ReuseOrder chooses which blocks to evict,
+// and which region receives new blocks next. The caller does the eviction.
 //
-// Evicting whole regions would cost hits: a region mixes active and finished conversations, and one
-// missing block ends a prefix match. Victims are therefore chosen block by block:
+// A disk region holds blocks of both active and finished conversations. Evicting all of them would
+// cost hits, because one missing block ends a prefix match. So victims are chosen block by block.
 //
-//   1. Blocks are marked for eviction in the same order as in DRAM, until marked blocks and free
-//      space make up 1/16 of the disk. A marked block (a "victim") is still readable, and an access
-//      unmarks it.
-//   2. The region with the most marked and free bytes is reused. Only its marked blocks are
-//      evicted.
+// An SSD block is marked for eviction some time before it is dropped. It stays readable, and an
+// access unmarks it. Blocks are marked until 1/16 of the disk is marked or free. The eviction
+// policy picks them as it does in DRAM.
 //
-// Choosing a region examines the blocks of only a few regions, and takes time logarithmic in the
-// disk's size.
+// New blocks go to the disk region where the most space is free or marked for eviction. Only that
+// region's marked blocks are evicted.
+//
+// Choosing the next region to write is cheap even on a large disk. It examines the blocks of only a
+// few regions, and its time is logarithmic in the disk's size.
 // Threads: callers must hold the disk's mutex (regions.h).
 #pragma once
 
@@ -39,8 +40,8 @@ class ReuseOrder {
   // Updates the block's last-access time and eviction hint, and cancels any pending eviction.
   void retain(Block block, Stamp used, EvictionClass eviction_class);
   void erase(Block block);
-  // Makes a region a candidate for choose(). `reclaimable_bytes` is its free space plus the size of
-  // its blocks that are marked for eviction.
+  // Allows choose() to pick this disk region for new blocks. `reclaimable_bytes` is the space in
+  // the region that is free or marked for eviction.
   void offer(uint32_t region, uint64_t reclaimable_bytes);
   void withdraw(uint32_t region);
 
@@ -49,16 +50,19 @@ class ReuseOrder {
   struct Request {
     const Spaces& over_quota;  // The blocks of these namespaces are evicted first.
     std::optional<PlanTerms> plan;
-    uint64_t block_bytes = 0;  // The region should have a gap for a block of this size.
-    // A region is protected from eviction until this counter reaches its `protected_until`.
+    uint64_t block_bytes = 0;  // `block_bytes` is the size of the block that needs disk space.
+    // `last_generation` counts how often a disk region was opened for writing. It serves as the
+    // clock for DiskRegion::protected_until, which briefly protects a region from eviction.
     uint64_t last_generation = 0;
-    // Quota enforcement skips blocks accessed since this time, because a read may still need them.
+    // A running get may still need the blocks that were accessed since this time. They are
+    // therefore not evicted to enforce a quota.
     Stamp in_use_since = UINT64_MAX;
   };
   std::optional<uint32_t> choose(const Request& request);
   // Returns whether a block of this size will fit into the region after its pending evictions.
   bool has_gap(uint32_t region, uint64_t bytes) const;
-  // Opens a contiguous gap of the given size, by marking as few blocks as possible for eviction.
+  // Makes room for `bytes` contiguous bytes in a disk region. It marks as few blocks as possible
+  // for eviction.
   void force_gap(uint32_t region, uint64_t bytes);
   // Returns the oldest last-access time of any block not marked for eviction, or 0 if there is
   // none.
@@ -66,8 +70,8 @@ class ReuseOrder {
   std::string audit() const;
 
  private:
-  // This struct is an element of an LRU heap, which has the least recently used block on top. There
-  // is one heap per namespace and eviction class. Blocks marked for eviction are in no heap.
+  // An Aged represents one block in an LRU heap, which has the oldest block on top. Blocks with the
+  // same namespace and eviction hint share a heap. Blocks marked for eviction are in no heap.
   struct Aged {
     Stamp stamp = 0;
     Block block;
@@ -75,8 +79,8 @@ class ReuseOrder {
   using Heap = std::deque<Aged>;
   using HeapKey = std::pair<const std::string*, EvictionClass>;
   class NextVictims;
-  // Rank is the sort key for choosing the next region to reuse. Among eligible regions, the one
-  // with the most reclaimable bytes wins. Ties go to the oldest.
+  // Rank is the sort key that decides which disk region is reused next. The region with the most
+  // reclaimable bytes comes first, and the older region wins a tie.
   struct Rank {
     bool offered = false;
     uint64_t reclaimable_bytes = 0, generation = 0;
@@ -101,10 +105,12 @@ class ReuseOrder {
 
   std::vector<DiskRegion>& regions_;
   const uint64_t region_bytes_;
-  std::map<HeapKey, Heap> heaps_;  // A heap is erased as soon as it becomes empty.
+  std::map<HeapKey, Heap> heaps_;  // An LRU heap is erased when its last block leaves.
   // This set holds the (namespace, region) pairs that may have blocks marked for eviction.
   std::set<std::pair<const std::string*, uint32_t>> with_victims_;
-  std::set<Rank> ranks_;  // Every region is always in this set, so updates never allocate.
+  // `ranks_` always has one element per disk region. An update reinserts the existing element, so
+  // it never allocates memory.
+  std::set<Rank> ranks_;
   std::vector<std::set<Rank>::iterator> rank_of_;  // rank_of_[r] is region r's entry in ranks_.
   uint64_t reclaimable_bytes_ = 0;  // `reclaimable_bytes_` is the total over all regions.
 };

@@ -22,8 +22,9 @@ void EvictionOrder::insert(const LockedStripe& stripe, uint32_t id, Stamp stamp,
 void EvictionOrder::touch(const LockedStripe& stripe, uint32_t id, Stamp stamp, bool used) {
   stripe->entry(id).flags |= Entry::kUsedAgain;
   if (stripe->entry(id).has(Entry::kParked)) {
-    // The block left its eviction list because it was leased or pinned. Put it back now to record
-    // the new access time. With its old time, it would be evicted before the prompt's later blocks.
+    // This block was taken off its eviction list while leased or pinned. Put it back, because that
+    // records the new access time. Otherwise the block would look older than the rest of its
+    // prompt, and be evicted too early.
     unpark(stripe, id, stamp, used);
   } else {
     policies_[stripe].touch(id, stripe->entry(id).size_class, stamp, used);
@@ -116,6 +117,8 @@ EvictionOrder::Victim EvictionOrder::first_of(SizeClass size_class, Stamp limit)
   for (unsigned i = 0; i < num_lists_ && (best.stamp >= limit || rule_.planned); ++i) {
     const Victim next = oldest_in(size_class, (first + i) % num_lists_);
     if (next.stamp >= best.stamp) continue;
+    // Spare the blocks that a decode engine has yet to read. They lose this protection when they
+    // make up over half of their size class.
     const bool spared = rule_.planned && next.list == kAwaited && best.stamp < limit &&
                         next.stamp >= awaited_since() &&
                         2 * num_awaited_[size_class] <= num_of_class_[size_class];
@@ -141,6 +144,7 @@ uint32_t EvictionOrder::confirm(const LockedStripe& stripe, SizeClass size_class
   const auto id = policies_[stripe].victim(size_class, victim.list);
   if (!id || policies_[stripe].oldest(size_class, victim.list) != victim.stamp) return kNotHere;
   if (!stripe->entry(*id).busy()) return *id;
+  // The block is leased or pinned, so take it off its eviction list until it is released.
   stripe->entry(*id).flags |= Entry::kParked;
   policies_[stripe].erase(*id, size_class);
   publish(stripe, size_class);

@@ -1,7 +1,9 @@
-// EvictionOrder sorts the blocks in DRAM for eviction. Each stripe of the block table has its own
-// Policy. The evictor compares stripes without locking them, by reading the access times that this
-// class publishes for each size class and memory frame. The class itself evicts nothing.
+// EvictionOrder sorts the blocks in DRAM for eviction, but evicts nothing itself.
 // Threads: any.
+//
+// The block table has 64 separately locked partitions ("stripes"), each with its own eviction
+// lists. This class copies each list's oldest access time into an atomic variable. The evictor can
+// thus find the oldest block without taking any lock.
 #pragma once
 
 #include "policy/policy.h"
@@ -14,11 +16,12 @@ class EvictionOrder {
  public:
   EvictionOrder(uint32_t num_frames, PolicyKind kind, const BatchClock& clock);
 
-  // The adaptive policy keeps three eviction lists: blocks without an eviction hint, blocks with a
-  // hint, and blocks that a decode engine has yet to read (planned_order.h).
+  // The adaptive policy has three eviction lists. A block starts on kUnclassified, and moves to
+  // kClassified when the policy decides to keep it. kAwaited holds prefilled blocks that a decode
+  // engine has yet to read (planned_order.h).
   static constexpr unsigned kUnclassified = 0, kClassified = 1, kAwaited = 2;
-  // Returns the time one minute ago. Blocks that wait for a decode engine are protected from
-  // eviction only if they were accessed after that time.
+  // A prefilled block is kept for up to a minute, so that the decode engine can fetch it. Returns
+  // the cutoff for this protection: the time one minute ago.
   Stamp awaited_since() const;
 
   // ---- called by BlockTable
@@ -27,10 +30,11 @@ class EvictionOrder {
   void erase(const LockedStripe& stripe, uint32_t id, bool evicted);
   void count_busy(const LockedStripe& stripe, uint32_t id, int change);
   void unpark(const LockedStripe& stripe, uint32_t id, Stamp stamp = 0, bool used = false);
-  // Updates the last-access time of the frame that contains the block.
+  // Updates the last-access time of the 2 MiB memory frame where the block starts.
   void note_use(const LockedStripe& stripe, uint32_t id, Stamp stamp);
 
-  // Moves a block to another list, and raises its last-access time to at least `stamp`.
+  // Moves a block to another eviction list, and advances its last-access time to `stamp`. The time
+  // never moves backwards.
   void move(const LockedStripe& stripe, uint32_t id, unsigned list, Stamp stamp);
 
   Stamp stamp_of(const LockedStripe& stripe, uint32_t id) const {
@@ -41,23 +45,25 @@ class EvictionOrder {
     uint32_t stripe = 0;
     unsigned list = 0;
   };
-  // Returns the next block to evict from a size class, preferring blocks older than `limit`. Blocks
-  // that wait for a decode engine are evicted last, unless they fill over half of the size class.
+  // Returns the next block to evict from a size class. It looks for a block that was last accessed
+  // before `limit`. If there is none, it returns a newer block.
   Victim first_of(SizeClass size_class, Stamp limit = kNoStamp) const;
   Victim oldest_in(SizeClass size_class, unsigned list) const;
   bool has_blocks(SizeClass size_class) const {
     return num_of_class_[size_class].load(std::memory_order_relaxed) > 0;
   }
-  // Rechecks an eviction candidate under the lock, and returns its id. Returns kNotHere if the
-  // block was just accessed or is in use (leased or pinned). A block in use also leaves its
-  // eviction list until it is released.
+  // `victim` was chosen without a lock, so this function checks it again under the lock. Returns
+  // the block's id if it can still be evicted, and kNotHere otherwise.
   uint32_t confirm(const LockedStripe& stripe, SizeClass size_class, const Victim& victim);
   Stamp oldest_stamp(std::optional<SizeClass> except = std::nullopt) const;
   struct FrameUse {
-    std::atomic<uint32_t> busy{0};  // Counts the frame's small blocks that are leased or pinned.
-    // Holds the latest access time of any block in the frame, including blocks since dropped.
+    // `busy` is the number of leased or pinned blocks in this 2 MiB of memory. Blocks of
+    // kLargeClass are not counted.
+    std::atomic<uint32_t> busy{0};
+    // `youngest` is the last time that any block in this 2 MiB of memory was accessed. That block
+    // may be gone by now.
     std::atomic<Stamp> youngest{0};
-    // Holds the size class of the block that was most recently added or accessed in this frame.
+    // `size_class` is the size class of the last block added or accessed in this 2 MiB of memory.
     std::atomic<SizeClass> size_class;
   };
   const FrameUse& frame(uint32_t number) const { return frames_[number]; }
@@ -79,11 +85,11 @@ class EvictionOrder {
   const unsigned num_lists_ = rule_.num_lists();
   alignas(64) PerStripe<Policy> policies_{rule_};
   const std::unique_ptr<FrameUse[]> frames_;
-  // Holds the oldest access time of every eviction list. An element is written only under the lock
-  // of the stripe that owns the list.
+  // `oldest_` holds the access time of the oldest block on each eviction list. Writers must hold
+  // the lock that guards the list. Readers need no lock.
   const std::unique_ptr<std::atomic<Stamp>[]> oldest_;
-  // Each eviction list of each size class has a bitmask here. Bit i is set if stripe i has blocks
-  // on that list.
+  // `occupied_` lets a search skip empty eviction lists. In each bitmask, bit i is set if the list
+  // has blocks in partition i of the block table.
   std::vector<std::atomic<uint64_t>> occupied_;
   static_assert(kStripes <= 64);
   alignas(64) std::atomic<int64_t> num_of_class_[kNumClasses + 1] = {};

@@ -4,8 +4,8 @@
 namespace kvstore {
 namespace {
 
-// When the eviction plan decides to keep a block, an access time older than this many microseconds
-// is reset to now. This avoids a slow insert into the middle of a list sorted by access time.
+// Eviction lists are sorted by access time, so inserting an old block is slow. When the adaptive
+// policy decides to keep a block older than 250 ms, the block is inserted as if just accessed.
 constexpr uint64_t kRecent = 250'000;
 
 }  // namespace
@@ -72,8 +72,8 @@ void PlannedOrder::set_evict_first(const LockedStripe& stripe, uint32_t id, bool
   evict_first_bytes_.fetch_add(evict_first ? bytes : -bytes, std::memory_order_relaxed);
 }
 
-// Removes a block from the evict-first queue. The block may be in its tenant's queue or in the
-// shared queue, depending on whether the tenant had a quota at the time, so both are checked.
+// Removes a block from the evict-first queue. A tenant with a quota has its own queue, and all
+// other tenants share one. Quotas can change at any time, so look in both queues.
 void PlannedOrder::dequeue(const LockedStripe& stripe, uint32_t id) {
   const std::lock_guard lock(mutex_);
   for (const Tenant* const tenant :
@@ -99,8 +99,8 @@ void PlannedOrder::protect_prefix(const LockedStripe& stripe, uint32_t id) {
     protect(stripe, id);
 }
 
-// Protects the put's blocks from eviction once more, so that their grace period counts from this
-// commit rather than from the start of the put.
+// A put's blocks are protected from eviction for a short time. That time should count from the
+// commit rather than from the start of the put, so restart it here.
 void PlannedOrder::end_put(KeySpan chain, size_t num_prefix, const Namespace& space,
                            uint64_t bytes) {
   const std::lock_guard one_at_a_time(ending_put_);
@@ -137,14 +137,15 @@ void PlannedOrder::advance_grace(uint64_t put_bytes, uint64_t batch) {
   }
 }
 
-// Reapplies a block's evict-first hint. Such a hint is suspended for a short grace period after a
-// put, so call this when that period begins or ends.
+// Updates whether a block is in the evict-first queue. A put keeps its blocks out of that queue for
+// a short time, so call this when that time begins or ends.
 void PlannedOrder::reclassify(const LockedStripe& stripe, uint32_t id) {
   set_evict_first(stripe, id, false);
   try {
     set_evict_first(stripe, id, true);
   } catch (const std::bad_alloc&) {
-    return;  // Losing the eviction hint is harmless, because the block is still evicted by age.
+    // There is no memory to queue the block for early eviction. It will still be evicted by age.
+    return;
   }
 }
 

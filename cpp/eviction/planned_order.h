@@ -1,20 +1,25 @@
-// PlannedOrder applies the adaptive policy's eviction hints to the blocks in DRAM. The hints come
-// from a plan (policy/plan.h) that runs on the leading master, or on the node itself if it has no
-// master. Each block is in one of these states:
+// The adaptive policy gives blocks an eviction hint: "retain" or "evict first". PlannedOrder
+// applies these hints to the blocks in DRAM. The leading master computes the hints (policy/plan.h),
+// and a standalone node computes its own.
 //
-//   unclassified  The block has no hint. It becomes *overdue*, and so the preferred victim, when
-//                 LRU would have evicted it.
-//   retain        The block stays regardless of age. It is overdue only if the plan has forgotten
-//                 it.
-//   evict first   The block is evicted when space is needed and no block is overdue. A read makes
-//                 it unclassified again.
-//   deferred      The block becomes evict-first when its grace period ends (policy/grace.h). Until
-//                 then it does not count as spare space.
-//   awaited       The block is reserved for a decode engine (a *handover*). It cannot be overdue
-//                 for a minute, and its first read makes it unclassified.
+// A block without an eviction hint stays for as long as LRU would have kept it. After that it is
+// called *overdue*. Overdue blocks are evicted before all others.
 //
-// Victims come from the eviction plan while that plan is active and up to date, and from
-// EvictionOrder otherwise. This class does nothing unless the policy is adaptive.
+// A block with the "retain" hint stays for as long as the adaptive policy tracks it, however old
+// the block gets.
+//
+// Blocks with the "evict first" hint are evicted when space is needed. Only blocks past their
+// maximum age go before them. Reading a block cancels the hint.
+//
+// A client must be able to read what it has just put. An "evict first" hint is therefore deferred
+// for a short grace period after the put (policy/grace.h). Meanwhile the block does not count as
+// spare space.
+//
+// A block that a prefill engine stores for a decode engine is called *awaited*. It is protected
+// from eviction for up to a minute. Its first read ends the protection.
+//
+// Only the adaptive policy uses PlannedOrder. When its eviction hints expire or are switched off,
+// the node falls back to LRU (EvictionOrder).
 // Threads: any. mutex_ may be taken while a stripe is locked.
 #pragma once
 
@@ -25,7 +30,7 @@
 
 namespace kvstore {
 
-// An Exemption is a reason why eviction hints do not apply to a block.
+// Some blocks ignore the adaptive policy's eviction hints. A block's Exemption says why.
 enum class Exemption : uint8_t {
   kNone,
   kUnchained,  // The block is treated as a standalone object, not as part of a prompt.
@@ -52,18 +57,19 @@ class PlannedOrder {
   void exempt(const LockedStripe& stripe, uint32_t id, Exemption exemption);
   void erase(const LockedStripe& stripe, uint32_t id);
   void read(const LockedStripe& stripe, uint32_t id);
-  // Protects the block from eviction until shortly after the next put commits.
+  // A put calls this so that its block is not evicted right away. Any evict-first hint for the
+  // block is suspended for a short grace period (policy/grace.h).
   void protect(const LockedStripe& stripe, uint32_t id);
-  // Returns whether the block is within the first prefix_bytes_max_ bytes of its prompt. A put
-  // protects only that much of an already cached prefix from eviction.
+  // A put briefly protects its prompt's cached prefix from eviction, but only the first
+  // prefix_bytes_max_ bytes. Returns whether this block lies within those bytes.
   bool shares_grace(Stamp stamp, uint64_t length) const {
     return static_cast<uint16_t>(~stamp) * length < prefix_bytes_max_;
   }
   void protect_prefix(const LockedStripe& stripe, uint32_t id);
 
-  // Briefly protects a committed put's blocks from eviction. `num_prefix` is the number of leading
-  // keys that were sent only as the prompt's prefix.
-  // REQUIRES: no stripe is locked during end_put(), hand_over() or renew().
+  // Call this when a put commits, to protect its blocks from eviction for a short time. `chain`
+  // lists `num_prefix` keys of the prompt's prefix, followed by the keys that were put.
+  // REQUIRES: callers of end_put(), hand_over() and renew() hold no lock of the block table.
   void end_put(KeySpan chain, size_t num_prefix, const Namespace& space, uint64_t bytes);
   // Protects a prefill engine's blocks from eviction until a decode engine reads them.
   void hand_over(KeySpan keys, const Namespace& space);
@@ -72,12 +78,12 @@ class PlannedOrder {
   PlanTerms renew(const wire::EvictionPlan& plan, Nanos now);
 
   // ---- eviction hints
-  // Marks a block as retained or evict-first. Retaining an old block also sets its last-access time
-  // to `now`.
+  // Gives a block an eviction hint: "retain" if `retain` is true, and "evict first" otherwise.
+  // Retaining a block may also advance its last-access time to `now`.
   void classify(const LockedStripe& stripe, uint32_t id, bool retain, Stamp now);
   EvictionClass eviction_class(const LockedStripe& stripe, uint32_t id) const;
-  // Returns whether the node follows the eviction plan. A standalone node skips the expiry check,
-  // because it computes its own plan and renews it on the next request.
+  // Returns whether the node follows the adaptive policy's eviction hints. A standalone node skips
+  // the check for expired hints, because its next request will renew them anyway.
   bool is_followed(Nanos now) const { return is_active(clock_.timed() ? BatchClock::at(now) : 0); }
   int64_t gain_ppm() const { return gain_ppm_.load(std::memory_order_relaxed); }
 
@@ -85,16 +91,18 @@ class PlannedOrder {
   bool is_active(uint64_t batch) const { return batch < until_.load(std::memory_order_relaxed); }
   // Returns whether the eviction plan is active and would choose a different victim than LRU.
   bool decides() const;
-  // Returns the last-access time of the oldest block that is past its age limit, or kNoStamp.
+  // The adaptive policy sets a maximum age for blocks. Returns the last-access time of the oldest
+  // block beyond that age, or kNoStamp if there is none.
   Stamp oldest_overdue() const { return overdue().victim.stamp; }
   Stamp horizon() const { return overdue_before_[kUnclassified].load(std::memory_order_relaxed); }
   uint64_t evict_first_bytes() const { return evict_first_bytes_.load(std::memory_order_relaxed); }
-  // Returns whether the block is exempt from LRU eviction. It is exempt while the eviction plan
-  // retains it, or while it waits for a decode engine.
+  // Returns true if LRU eviction should skip this block. Either the adaptive policy wants to keep
+  // the block, or a decode engine has yet to read it.
   bool spares(const LockedStripe& stripe, uint32_t id) const;
-  // Both functions return a victim of any size that is neither leased nor pinned. A null `tenant`
-  // means any tenant.
+  // Returns the oldest block that is past its maximum age. Leased and pinned blocks are skipped.
   std::optional<LockedEntry> first_overdue();
+  // Returns the tenant's next block marked evict-first. Leased and pinned blocks are skipped. A
+  // null `tenant` means any tenant.
   std::optional<LockedEntry> next_to_evict_first(const Tenant* tenant);
   std::string audit() const;
 
@@ -108,8 +116,8 @@ class PlannedOrder {
     Exemption exemption : 2 = Exemption::kNone;
     bool evict_first : 1 = false;
     bool deferred : 1 = false;
-    // True if this entry's id is queued in grace_. The flag stays set if the entry is reused for
-    // another block.
+    // `in_grace` is true while this entry's id is in grace_, the list of recently put blocks. The
+    // flag stays set even if another block reuses the id.
     bool in_grace : 1 = false;
     // Identifies the put that protects this block from eviction. Only the low bits of the put's
     // sequence number are stored.
@@ -133,10 +141,11 @@ class PlannedOrder {
   EvictionOrder& order_;
   Quotas& quotas_;
   const uint64_t prefix_bytes_max_;
-  PerStripe<std::vector<Mark>> marks_;  // The index is the entry id.
-  std::atomic<uint64_t> until_{0};      // The current plan expires at this BatchClock time.
-  // Blocks last accessed before these cutoff times are evicted first. Element 0 applies to blocks
-  // without an eviction hint, and element 1 to blocks with one.
+  // marks_[stripe][id] is the eviction state of one block.
+  PerStripe<std::vector<Mark>> marks_;
+  std::atomic<uint64_t> until_{0};  // The eviction hints expire at this BatchClock time.
+  // Blocks last accessed before these times are too old, and are evicted first. Element 1 applies
+  // to blocks that the adaptive policy chose to keep, and element 0 to the rest.
   std::array<std::atomic<Stamp>, 2> overdue_before_{};
   std::atomic<uint64_t> evict_first_bytes_{0};
   std::atomic<int64_t> gain_ppm_{0};

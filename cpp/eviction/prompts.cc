@@ -9,14 +9,15 @@ wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const w
   const wire::Group& first = groups.front();
   std::vector<BlockKey> own = keys_of_group(chain, first, {rank, first.sizes.front()});
   if (groups.size() == 1 || own.empty()) return {std::move(own)};
-  // `end` is the prompt's length in keys, rounded down to whole blocks of the first KV cache group.
+  // `end` is the usable length of the prompt. It leaves out trailing keys that do not fill a whole
+  // block of the first KV cache group.
   const size_t end = own.size() * first.step;
   std::vector<std::pair<size_t, BlockKey>> by_end;
   for (size_t i = 0; i + 1 < own.size(); ++i) by_end.emplace_back((i + 1) * first.step, own[i]);
   for (const wire::Group& group : groups.subspan(1)) {
     size_t block = group.window == 0 ? 0 : (end - std::min<size_t>(end, group.window)) / group.step;
-    // Sliding-window blocks are listed last, so that they are evicted first. The conversation's
-    // next turn moves the window past them anyway.
+    // Sliding-window blocks should be evicted early, because the next turn moves the window past
+    // them. A prompt is evicted from its end, so sort them towards the end.
     for (const BlockKey& key :
          keys_of_group(chain, group, {0, group.sizes.front()}, block, end / group.step))
       by_end.emplace_back(group.window == 0 ? ++block * group.step : end + 1, key);

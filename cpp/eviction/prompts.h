@@ -13,8 +13,9 @@
 
 namespace kvstore {
 
-// Merges a hybrid model's KV cache groups into one key list, which is what the eviction plan
-// expects. The list ends with the last block of group 0, because engines always save that block.
+// A hybrid model has several KV cache groups, but the adaptive policy expects one key list per
+// prompt. This function merges the groups' keys. The first group's last block goes at the end,
+// because engines always save that block.
 // REQUIRES: fits_message(chain, groups).
 wire::Prompt prompt_of_groups(std::span<const BlockKey> chain, std::span<const wire::Group> groups,
                               uint16_t rank);
@@ -30,7 +31,8 @@ inline size_t work_for(const BlockKey& key) { return (num_shards(key) + 7) / 8; 
 inline uint64_t free_blocks(uint64_t free_bytes, uint64_t mean_block_bytes) {
   return mean_block_bytes == 0 ? kBatchBlocksMax : free_bytes / mean_block_bytes;
 }
-// Returns a message with the plan's status and age limits, but without per-block hints.
+// Builds the message that tells nodes whether the adaptive policy is active, and how old blocks may
+// get. The message has no hints for individual blocks yet.
 wire::EvictionPlan terms_of(const Plan& plan, Nanos now);
 
 class Prompts {

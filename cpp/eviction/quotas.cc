@@ -4,14 +4,15 @@ namespace kvstore {
 namespace {
 
 constexpr double kFillMin = 7.0 / 8;
-// Two memory usages count as about equal if they differ by less than this fraction of the capacity.
+// kLittle is the margin for checks such as "the tenant has nearly reached its quota".
 constexpr double kLittle = 1.0 / 16;
-// A tenant still counts as over quota for this many microseconds after its usage drops, so that
-// brief dips are ignored.
+// A tenant still counts as over quota for 50 ms after its usage drops, so that brief dips are
+// ignored.
 constexpr uint64_t kBeyondBatches = 50'000;
 constexpr double kRounding = 1e-9;  // This tolerance lets a tenant use exactly 100% of its quota.
-// A node reports an over-quota tenant's memory as reclaimable only if it is at least 1/8 of the
-// pool. Reclaimable memory attracts puts, and in a smaller space they would soon evict each other.
+// A node advertises the memory of over-quota tenants as available, which attracts puts. If that
+// space is small, the new blocks soon evict each other. So a tenant's memory is advertised only if
+// it is at least 1/8 of the node's DRAM.
 constexpr uint64_t kExcessShare = 8;
 
 uint64_t counted(int64_t count) { return static_cast<uint64_t>(std::max<int64_t>(0, count)); }
@@ -55,8 +56,6 @@ void Quotas::bind(Namespace& space, const wire::Label& label) {
   if (label != wire::Label{}) namespaces_.bind(space, named(label.tenant), label.model);
 }
 
-// Also recomputes each tenant's SSD usage. The running total misses blocks that were stored before
-// their tenant was known.
 std::vector<wire::NamespaceUsage> Quotas::usage() {
   std::vector<wire::NamespaceUsage> all;
   std::map<Tenant*, int64_t> on_ssd;
@@ -69,6 +68,8 @@ std::vector<wire::NamespaceUsage> Quotas::usage() {
     if (Tenant* const tenant = space->tenant.load())
       on_ssd[tenant] += static_cast<int64_t>(use.ssd);
   }
+  // A tenant's SSD counter misses blocks that were stored before the node knew their tenant.
+  // Correct the counter with the sum over the tenant's namespaces.
   for (const auto& [tenant, bytes] : on_ssd) tenant->ssd.add(bytes - tenant->ssd.bytes());
   return all;
 }
@@ -84,8 +85,8 @@ void Quotas::set(std::span<const wire::Quota> quotas, const UsageByTenant& repor
     const wire::Use here = at == reported.end() ? wire::Use{} : at->second;
     tenant.dram.set_quota(quota.most.dram, quota.used.dram, here.dram, scale);
     tenant.ssd.set_quota(quota.most.ssd, quota.used.ssd, here.ssd, scale);
-    // Pinned bytes use a scale of 1, so local growth is not extrapolated to the other nodes. An
-    // overestimate would refuse pins that are within the quota.
+    // For DRAM and SSD, we assume that usage grows on the other nodes as it does here. Do not
+    // assume that for pins, because an overestimate would refuse pins that are within the quota.
     tenant.pinned.set_quota(quota.most.pinned, quota.used.pinned, here.pinned, 1);
   };
   std::vector<Tenant*> now;
@@ -140,7 +141,8 @@ void Quotas::list(const LockedStripe& stripe, uint32_t id) {
     tenant.by_age_.emplace(order_.stamp_of(stripe, id), stripe->ref(id));
     owners_[stripe][id].listed = order_.stamp_of(stripe, id);
   } catch (const std::bad_alloc&) {
-    // The block is missing from its tenant's LRU list, but node-wide eviction still finds it.
+    // There is no memory to add the block to its tenant's LRU set. Node-wide eviction still finds
+    // the block.
     return;
   }
 }
@@ -174,9 +176,9 @@ double Quotas::fill() const {
   return static_cast<double>(counted(payload_bytes_)) / static_cast<double>(pool_bytes_);
 }
 
-// Returns the fraction of its quota at which a tenant counts as over quota. The fraction is below 1
-// to allow for overhead such as padding and free slots. Otherwise the pool could fill up before any
-// tenant reached its quota.
+// Padding and free slots take up some DRAM, so a node could fill up before any tenant reaches its
+// quota. A tenant therefore counts as over quota a little early. Returns that threshold, for
+// example 0.9 for 90% of the quota.
 double Quotas::share_max() const { return std::max(fill(), kFillMin); }
 
 std::vector<Tenant*> Quotas::over_quota() const {
@@ -196,8 +198,8 @@ std::vector<Tenant*> Quotas::over_quota() const {
   return sorted;
 }
 
-// Returns true if the put should go to another node. That is the case when this node is full, no
-// tenant here is over quota, and the cluster still has room.
+// Returns true if the put should go to another node. This node is filled by tenants that are within
+// their quotas, while other nodes have more room for them.
 bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
   std::unique_lock lock(mutex_);
   int64_t here = 0;
@@ -210,8 +212,8 @@ bool Quotas::has_room_only_elsewhere(const Tenant& tenant) const {
          over_quota().empty();
 }
 
-// A tenant may not evict other tenants' blocks if it is over its quota, or if its put belongs on a
-// node with more room. A put that finds no space here moves on to the next node.
+// A tenant that is over its quota must not evict other tenants' blocks. The same rule applies when
+// other nodes have more room for the tenant. A put that finds no space here tries the next node.
 Quotas::MayEvict Quotas::may_evict(Tenant& tenant, uint64_t batch) const {
   if (tenant.dram.share() >= share_max()) tenant.beyond_until.store(batch + kBeyondBatches);
   if (batch < tenant.beyond_until.load()) return MayEvict::kOwnBlocks;
@@ -232,7 +234,7 @@ std::optional<LockedEntry> Quotas::oldest(Tenant& tenant, Stamp limit) {
     const bool busy = stripe->entry(id).busy();
     if (!busy && order_.stamp_of(stripe, id) == listed) return LockedEntry{std::move(stripe), id};
     unlist(stripe, id);
-    // A leased or pinned block is reinserted later, when it becomes evictable again.
+    // A leased or pinned block stays out of its tenant's LRU set until it is released.
     if (!busy) list(stripe, id);
   }
 }

@@ -2,9 +2,9 @@
 // cluster-wide quota. It decides whose blocks to evict and which pins to refuse, but evicts nothing
 // itself.
 //
-// The master's usage totals are about 100 ms old, which is long enough for a fast writer to
-// overshoot its quota. Each node therefore estimates the current totals by scaling its own growth
-// up to the cluster's size.
+// The master's usage totals are about 100 ms old, so a fast writer could overshoot its quota. Each
+// node therefore extrapolates. For example, with 4 equal nodes, 1 GB of new local data counts as
+// 4 GB in the cluster.
 // Threads: any. No other lock is taken while a mutex of this file is held.
 #pragma once
 
@@ -26,9 +26,9 @@ class Account {
            per_byte_.load(std::memory_order_relaxed) * static_cast<double>(bytes());
   }
   bool has_quota() const { return per_byte_.load(std::memory_order_relaxed) > 0; }
-  // Sets the cluster-wide quota to `most` bytes. `used` is the tenant's reported usage in the
-  // cluster, and `here` is this node's part of it. Later local growth is multiplied by `scale` to
-  // estimate the cluster's growth.
+  // Sets the tenant's cluster-wide quota to `most` bytes. At the last report, the tenant had `used`
+  // bytes in the cluster, including `here` bytes on this node. Each byte that this node adds
+  // afterwards counts as `scale` bytes in the cluster.
   void set_quota(uint64_t most, uint64_t used, uint64_t here, double scale);
 
  private:
@@ -41,8 +41,9 @@ class Tenant {
   explicit Tenant(std::string its_name) : name(std::move(its_name)) {}
   const std::string name;
   Account dram, ssd, pinned;
-  // A tenant with an SSD quota gets a nonzero stream id, which directs its writes to SSD regions
-  // that no other tenant uses.
+  // Blocks with the same `ssd_stream` number are stored together on the SSD. Each tenant with an
+  // SSD quota gets its own number, and all other tenants use 0. A disk supports at most 16 streams,
+  // so several tenants may have to share one.
   std::atomic<uint32_t> ssd_stream{0};
   // The tenant counts as over quota until this BatchClock time, even if its usage dips. Usage dips
   // briefly whenever a put has evicted old blocks but not yet committed the new ones.
@@ -71,8 +72,8 @@ class Quotas {
   // Returns the usage of every namespace, in a stable order.
   std::vector<wire::NamespaceUsage> usage();
   using UsageByTenant = std::map<std::string, wire::Use>;
-  // Applies the quotas and usage totals received from the master. The `reported` argument is this
-  // node's contribution to those totals.
+  // Applies the master's latest quotas and cluster-wide usage totals. `reported` is the usage that
+  // this node sent to the master, which the totals already include.
   void set(std::span<const wire::Quota> quotas, const UsageByTenant& reported,
            uint64_t cluster_bytes);
 
@@ -81,8 +82,9 @@ class Quotas {
   void remove(const LockedStripe& stripe, uint32_t id);
   // Adds the block to its tenant's eviction candidates, unless it is already among them.
   void list(const LockedStripe& stripe, uint32_t id);
-  // Charges a new pin to the block's tenant, or returns false if that exceeds a limit. Set `moved`
-  // for a pin carried over from another node or a restart, to skip the cluster-wide quota check.
+  // Charges a new pin to the block's tenant. Returns false if the tenant would have too many pinned
+  // bytes. `moved` means that the pin already existed, on another node or before a restart. Such a
+  // pin skips the cluster-wide quota check.
   bool begin_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, bool moved);
   void count_pin(const LockedStripe& stripe, uint32_t id, const Namespace& space, int change);
   uint64_t num_pinned() const { return num_pinned_.load(std::memory_order_relaxed); }
@@ -92,11 +94,12 @@ class Quotas {
   // Returns the over-quota tenants that have blocks in this node's DRAM, the furthest over first.
   std::vector<Tenant*> over_quota() const;
   enum class MayEvict : uint8_t { kAnyBlock, kOwnBlocks, kNothing };
-  // Returns whose blocks this tenant's put may evict when the node is full.
+  // This tenant wants to put a block, but the node is full. Returns what the put may evict.
   MayEvict may_evict(Tenant& tenant, uint64_t batch) const;
   // Returns the tenant's oldest evictable block, if its last access was before `limit`.
   std::optional<LockedEntry> oldest(Tenant& tenant, Stamp limit);
-  // Returns the unpinned bytes of over-quota tenants, for NodeLoad::excess_bytes.
+  // Returns the unpinned bytes of over-quota tenants, for NodeLoad::excess_bytes. A tenant with
+  // less than 1/8 of the node's DRAM is left out.
   uint64_t excess_bytes() const;
   // Returns the last-access time of the next block to evict from an over-quota tenant, or kNoStamp.
   Stamp oldest_in_excess() const;
@@ -107,7 +110,8 @@ class Quotas {
  private:
   struct Owner {
     Tenant* tenant = nullptr;
-    // Holds the block's sort key in Tenant::by_age_, or kNoStamp if the block is not in that set.
+    // `listed` is the access time under which the block is filed in its tenant's LRU set (by_age_).
+    // It is kNoStamp while the block is not in that set.
     Stamp listed = kNoStamp;
   };
   Tenant& named(const std::string& name);
@@ -122,7 +126,8 @@ class Quotas {
   const EvictionOrder& order_;
   const uint64_t pool_bytes_;
   const double pin_fraction_;
-  // The vectors are indexed by entry id, and grow only when a block with a tenant is added.
+  // owners_[stripe][id] says which tenant owns a block. For a block without a tenant, `id` may be
+  // past the end of the vector.
   PerStripe<std::vector<Owner>> owners_;
   // This placeholder owns the blocks that have no tenant. Its by_age_ stays empty.
   Tenant nobody_{""};
@@ -132,7 +137,8 @@ class Quotas {
   mutable std::mutex mutex_;  // Guards the members below.
   std::map<std::string, std::unique_ptr<Tenant>> tenants_;
   std::vector<Tenant*> with_quota_;
-  double cluster_share_ = 0;  // Tenants with a quota use this fraction of the cluster's DRAM.
+  // `cluster_share_` is the fraction of the cluster's DRAM in use by tenants with a DRAM quota.
+  double cluster_share_ = 0;
 };
 
 }  // namespace kvstore

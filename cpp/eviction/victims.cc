@@ -3,8 +3,8 @@
 namespace kvstore {
 namespace {
 
-// Size class A takes a memory frame from size class B only if B's oldest block is this many times
-// older than A's. Without this margin, the two would pass frames back and forth forever.
+// One size class takes memory from another when the other's oldest block is over twice as old as
+// its own. Without this margin, the two would pass memory back and forth forever.
 constexpr uint64_t kStealAgeRatio = 2;
 
 }  // namespace
@@ -22,8 +22,8 @@ std::optional<Victims::Query> Victims::batch_query(SizeClass size_class) const {
   return Query{oldest_except(size_class), nullptr, size_class};
 }
 
-// Returns the eviction plan's next victim. Old blocks that the plan does not retain are chosen
-// first, followed by the blocks marked evict-first.
+// Returns the next victim under the adaptive policy. It first looks for an old block that the
+// policy has not asked to keep. If there is none, it takes a block marked evict-first.
 std::optional<LockedEntry> Victims::given_up(const Query& query) {
   if (query.tenant != nullptr) {
     auto found = quotas_.oldest(*query.tenant, query.limit);
@@ -44,7 +44,8 @@ std::optional<LockedEntry> Victims::oldest(SizeClass size_class, Stamp limit) {
     LockedStripe stripe = stripes_.lock_number(victim.stripe);
     const uint32_t id = order_.confirm(stripe, size_class, victim);
     if (id == kNotHere) continue;
-    // Check the real last-access time, because the length_aware policy sorts by an adjusted one.
+    // The length_aware policy makes blocks late in a prompt look older than they are. So check the
+    // block's real last-access time too.
     if (order_.stamp_of(stripe, id) >= limit) return std::nullopt;
     return LockedEntry{std::move(stripe), id};
   }
@@ -56,13 +57,14 @@ bool Victims::is_much_older(Stamp other, Stamp own) const {
   return other != kNoStamp && (own == kNoStamp || age(other) > kStealAgeRatio * age(own));
 }
 
-// Scanning all frames is slow, so each scan remembers the oldest 1/16 of them for later calls. A
-// remembered frame is skipped if it has been accessed since the scan.
+// Scanning every 2 MiB frame of memory is slow, so a scan saves the oldest 1/16 of the frames for
+// later calls. Those calls skip any frame that was accessed after the scan.
 std::optional<Victims::AgedFrame> Victims::oldest_frame(SizeClass own, Stamp limit,
                                                         std::span<const uint32_t> passed) {
   constexpr size_t kNotedShare = 16;
   constexpr uint32_t kSkipsMin = 16, kFramesPerSkip = 64;
-  // Returns a frame's last-access time, or 0 if the frame must not be evicted.
+  // Returns the last-access time of a 2 MiB memory frame. Returns 0 if the frame cannot be taken,
+  // for example because it holds a leased or pinned block.
   const auto stamp_of = [&](uint32_t frame) -> Stamp {
     const EvictionOrder::FrameUse& use = order_.frame(frame);
     const bool stays =

@@ -1,6 +1,6 @@
-// Victims chooses the next block to evict from DRAM, but evicts nothing itself. The caller may ask
-// for a block of a given tenant or size class. An active eviction plan (planned_order.h) is
-// consulted first, and then the access order (eviction_order.h).
+// Victims chooses the next block to evict from DRAM, but evicts nothing itself. Depending on the
+// query, it chooses by access history (eviction_order.h) or by the adaptive policy's hints
+// (planned_order.h).
 // Threads: any.
 #pragma once
 
@@ -19,10 +19,10 @@ class Victims {
         quotas_(quotas),
         planned_(planned) {}
 
-  // A Query restricts which block may be evicted. Unless an eviction plan is active, it must
-  // specify a tenant or a size class.
+  // A Query restricts the search for a victim to one tenant or one size class. If both are left
+  // unset, only the adaptive policy can supply a victim.
   struct Query {
-    // Blocks accessed at or after this time are spared, unless they are marked evict-first.
+    // The victim's last access must be before `limit`. A block marked evict-first may be newer.
     Stamp limit = kNoStamp;
     Tenant* tenant = nullptr;
     std::optional<SizeClass> size_class{};
@@ -30,10 +30,10 @@ class Victims {
     // this flag while enough slots are still free.
     bool spares_retained = false;
   };
-  // Returns the next victim, which is neither leased nor pinned, with its stripe locked.
+  // Returns the next block to evict, with its lock held. The block is neither leased nor pinned.
   std::optional<LockedEntry> next(const Query& query);
-  // Returns a query for evicting several blocks of this size class in global LRU order. Returns
-  // nullopt if quotas or an eviction plan override that order.
+  // Returns a Query that the caller can pass to next() repeatedly, to evict several blocks of one
+  // size class in LRU order. Returns nullopt while quotas or the adaptive policy are in effect.
   std::optional<Query> batch_query(SizeClass size_class) const;
   // Returns whether the block is neither leased nor pinned, and was last accessed before `limit`.
   bool may_go(const LockedStripe& stripe, uint32_t id, Stamp limit) const {
@@ -67,14 +67,14 @@ class Victims {
     return order_.frame(frame).busy.load(std::memory_order_relaxed) > 0;
   }
   using AgedFrame = std::pair<Stamp, uint32_t>;
-  // Returns the least recently used frame that belongs to another size class and has no leased or
-  // pinned block, along with its last-access time. Frames in the `passed` list are skipped.
+  // Size class `own` needs more memory. Returns the least recently used 2 MiB frame that it can
+  // take from another size class. `passed` lists the frames that the caller has already tried.
   std::optional<AgedFrame> oldest_frame(SizeClass own, Stamp limit,
                                         std::span<const uint32_t> passed);
   uint64_t num_frame_scans() const { return num_frame_scans_.load(); }
 
-  // Returns the last-access time of the next block to be evicted. While an eviction plan is active,
-  // returns an estimate of what that time would be under LRU.
+  // Returns the last-access time of the next block to be evicted. This shows how long blocks
+  // survive on this node. Under the adaptive policy, it returns an estimate for plain LRU instead.
   Stamp next_stamp(uint64_t batch) const;
 
  private:
@@ -88,14 +88,15 @@ class Victims {
   Quotas& quotas_;
   PlannedOrder& planned_;
   std::atomic<uint64_t> num_frame_scans_{0};
-  // A size class that needs memory searches the other size classes for old frames to take over.
-  // OldFrames caches the result of that search.
+  // A size class that needs memory takes a 2 MiB frame from another size class. Scanning for the
+  // oldest frame is slow, so OldFrames caches the result.
   struct OldFrames {
-    std::vector<AgedFrame> noted;  // Lists the least recently used frames, with the oldest last.
-    // The last search found no evictable frame older than this time.
+    // `noted` lists the least recently used memory frames that the scan found, oldest last.
+    std::vector<AgedFrame> noted;
+    // A recent search found nothing to evict that was older than `none_before`.
     Stamp none_before = 0;
-    // Counts how many more calls may trust `none_before` instead of searching. The result expires,
-    // since leases and pins may have been released.
+    // After a search finds nothing to evict, the next `skips` calls may give up without searching.
+    // Then the search runs again, because leases and pins may have ended.
     uint32_t skips = 0;
   };
   std::mutex mutex_;

@@ -15,8 +15,8 @@
 namespace kvstore {
 namespace {
 
-// Up to this many threads compute checksums for one GPU, because a core checksums only about 10
-// GB/s while PCIe 5 carries 55 GB/s.
+// One core checksums only about 10 GB/s, while PCIe 5 carries 55 GB/s. By default, each GPU
+// therefore gets up to 8 checksum threads.
 constexpr unsigned kCheckers = 8;
 
 struct Process {

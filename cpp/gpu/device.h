@@ -29,8 +29,9 @@
 
 namespace kvstore {
 
-// This is the default limit on the GPU memory used by page tables for pinned host memory. It is
-// half of the 512 MiB that vLLM leaves free outside torch (KV_CACHE_NON_TORCH_RESERVE_BYTES).
+// Pinning host memory costs GPU memory, because the GPU needs page tables for it. By default these
+// tables may take 256 MiB. That is half of what vLLM leaves free outside torch
+// (KV_CACHE_NON_TORCH_RESERVE_BYTES).
 inline constexpr uint64_t kPinBudgetBytes = uint64_t{256} << 20;
 
 // DeviceReport lists the host's GPUs for diagnostics. If they cannot be listed, `error` says why.
@@ -105,9 +106,10 @@ struct GpuPaths {
   bool batches = false;  // `batches` is true if the driver supports batched copies.
   // `pins` is true if the GPU can access host memory pinned with cuMemHostRegister.
   bool pins = false;
-  unsigned sms = 8;                       // A kernel launch uses at most this many SMs.
-  unsigned checkers = 1;                  // This many CPU threads compute checksums for the GPU.
-  std::optional<uint64_t> pin_bytes_max;  // At most this many bytes of each pool are pinned.
+  unsigned sms = 8;       // A kernel launch uses at most this many SMs.
+  unsigned checkers = 1;  // `checkers` is the number of CPU threads that compute checksums.
+  // `pin_bytes_max` limits how much of each node's DRAM is page-locked for GPU copies.
+  std::optional<uint64_t> pin_bytes_max;
   // The GPU's page tables for pinned host memory may use at most this much GPU memory.
   uint64_t pin_budget_bytes = kPinBudgetBytes;
   std::string why_staged, why_unbatched, why_unpinned;
@@ -118,8 +120,8 @@ class Device {
  public:
   // Returns the GPU that owns `address`. On failure it returns null and sets `error`.
   static const Device* of(uintptr_t address, std::string* error);
-  // Creates a separate Device for GPU `number`, which runs its own self-test. On failure it returns
-  // null and sets `error`.
+  // Creates a new Device for GPU `number`, whereas of() returns a shared one. The new Device runs
+  // its own self-test. On failure this function returns null and sets `error`.
   static std::unique_ptr<Device> open(int number, std::string* error);
   Device(const CudaDriver& driver, int number, void* context);
   ~Device();
@@ -129,8 +131,8 @@ class Device {
   // This scope guard makes the GPU's CUDA context current on this thread. Nested guards for the
   // same GPU cost nothing.
   //
-  // The guard also selects CUDA's relaxed capture mode, so that our driver calls cannot break a
-  // CUDA graph capture on another thread.
+  // Our driver calls could break a CUDA graph capture on another thread. To prevent that, a Current
+  // object also puts this thread into CUDA's relaxed capture mode.
   class Current {
    public:
     explicit Current(const Device& device);
@@ -155,8 +157,8 @@ class Device {
   bool prepare(std::string* error) const;
   bool prepared() const { return prepared_.load(); }
   const GpuPaths& paths() const { return paths_; }  // REQUIRES: prepare() has succeeded.
-  // Describes for the user how this GPU copies blocks. Returns the `direct` argument if the copy
-  // kernel is in use, and otherwise says why it is not.
+  // Describes for the user how this GPU copies blocks. `direct` is the text to return if the GPU
+  // uses the fast copy kernel. Otherwise the result says why the CPU has to copy the blocks.
   std::string describe(const std::string& direct) const;
 
   std::string bus_id() const;  // Returns the PCI address in sysfs format, or "" on failure.
