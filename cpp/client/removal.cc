@@ -54,18 +54,18 @@ void Removal::on_answers(const std::vector<Answer>& answers, Nanos now) {
   is_not_journaled_ = missing.empty() && step_ == Step::kFailed;
 }
 
-// The master stores block removals for offline nodes. Storing one can race with a node rejoining:
-//   1. The node first joins the node list, and then reads the stored removals.
-//   2. The client first stores its removal, and then rereads the node list.
-// Either the node sees the removal, or the client sees the node and retries.
+// The client leaves its remove request with the master, for offline nodes to read later. A node may
+// return at that very moment. The node first joins the node list and then reads the requests. The
+// client first leaves its request and then checks the list. So at least one sees the other, and a
+// client that sees a new node retries.
 void Removal::finish(Nanos now) {
   step_ = Step::kDone;
-  // Clearing a namespace needs no follow-up for offline nodes. When they return, the master's new
-  // namespace version makes them drop their old blocks.
+  // Offline nodes need not be told about a clear. Clearing raises the namespace's version number on
+  // the master, and a returning node drops all blocks of older versions.
   if (kind_ == Kind::kClear && (list_.fresh || away_.empty())) return;
   if (!list_.fresh) {
-    // No master answered, so the client's node list may be stale. To detect that, compare its hash
-    // with the hash of the node list that each node reported.
+    // No master answered, so we used our cached node list, which may lack some nodes. Each node's
+    // reply includes a hash of its own node list. Trust our list only if those hashes match ours.
     const auto differs = [&](auto& node) {
       return node.second != 0 && node.second != list_.member_records;
     };

@@ -1,17 +1,20 @@
-// Removal is the client's state machine for a block removal, unpin or clear, which must reach every
-// node of a cluster. The caller performs the action that step() returns, and reports the result.
+// Three operations must reach every node of a cluster: remove, unpin and clear. Removal is the
+// client's state machine for one such operation. The caller performs the action that step()
+// returns, and reports the result.
 //
-//   1. List the cluster's nodes.
-//   2. Apply the operation on those not reached yet.
-//   3. Repeat until the list has no new node, since a node that has just joined may have copied the
-//      blocks from the others.
-//   4. Defer the operation for offline nodes: the master stores it until they return.
+// A client removes blocks from a cluster in four steps:
+//   1. Ask the master for the list of nodes.
+//   2. Send the request to each node.
+//   3. Repeat until no new node appears, because a new node may have copied the blocks.
+//   4. If some nodes are offline, ask the master to pass the request on when they return.
 //
 // A node counts as offline once the master drops it from the node list. If the master persists that
-// list (master/member_records.h), it is enough that the node's process has ended.
+// list (master/member_records.h), a node also counts as offline as soon as its process has ended.
 //
-// An unresponsive node may still be serving reads, so removing or clearing blocks fails until the
-// master drops that node. An unpin succeeds, and is delivered to the node later.
+// A node that does not answer this client may still be serving blocks to others. So remove and
+// clear fail until the master declares that node offline. Unpin succeeds anyway, and the master
+// passes it on to the node later.
+//
 // Threads: an object belongs to one thread. It does no I/O, and callers pass the time.
 #pragma once
 
@@ -35,9 +38,11 @@ struct MemberList {
   std::vector<Node> nodes;
   // `fresh` is true if the list has just come from a master, and false if it is a cached copy.
   bool fresh = false;
-  // If set, the master can store block removals for offline nodes (wire version 4 or later).
+  // If true, the master can keep a remove request for an offline node, and deliver it when the node
+  // returns. This needs wire version 4 or later.
   bool defers = false;
-  // The fields below are copied from the master's wire::Located reply, and are documented there.
+  // `member_records` is the master's hash of the node list. This field and those below come from
+  // the master's reply; see wire::Located.
   uint64_t member_records = 0;
   bool any_forgotten = false;
   Nanos complete_in = 0;
@@ -55,8 +60,8 @@ class Removal {
   Step step() const { return step_; }
   Nanos deadline() const { return deadline_; }
 
-  // Returns whether to fetch the node list from the master or use the cached one. The cached list
-  // is used after a failed fetch.
+  // Returns true if the caller should fetch the node list from the master. After a failed fetch it
+  // returns false, and the caller uses its cached list.
   bool asks_master() const { return asks_master_; }
   void on_list(MemberList list, Nanos now);
 
@@ -65,23 +70,22 @@ class Removal {
     enum Result : uint8_t {
       kSilent,
       kApplied,
-      // The node applied the change but could not persist it, so a restart may undo it. This
-      // happens if its journal is unwritable, or if an unpin arrives while it is restoring its
-      // pins.
+      // The node carried out the request, but a restart may undo the result. Either the node cannot
+      // write its journal, or it received an unpin while it was still restoring its pins.
       kMayNotLast,
       kNobodyListens,  // Every address of the node refused the connection.
       kOtherProcess,   // A different node process now answers at the address.
     };
     Result result = kSilent;
-    // This is the hash of the cluster membership as the node last saw it.
+    // `member_records` is a hash of the cluster's node list, as the answering node last saw it.
     uint64_t member_records = 0;
     bool is_dead() const { return result == kNobodyListens || result == kOtherProcess; }
   };
   // REQUIRES: there is one answer for each of targets(), in the same order.
   void on_answers(const std::vector<Answer>& answers, Nanos now);
 
-  // Returns the ids of the offline nodes, if any. The master must deliver the operation to them
-  // when they return.
+  // Returns the ids of the nodes that missed this remove or unpin request. The caller must ask the
+  // master to deliver the request to them later.
   const std::vector<uint64_t>& to_defer_for() const { return to_defer_; }
   void on_deferred(const wire::Deferred& reply, Nanos now);
 
@@ -91,16 +95,17 @@ class Removal {
     asks_master_ = true;
   }
 
-  // Returns a fingerprint of the set of nodes that have applied the operation.
+  // Returns the sum of the ids of the nodes that carried out the request. An upsert uses the sum as
+  // a fingerprint, to notice when a node has joined or left since then.
   uint64_t applied_at() const { return applied_at_; }
 
   // The accessors below describe why the operation failed.
   const std::string& error() const { return error_; }
-  // Returns whether the operation failed only because some nodes could not write it to their
-  // journals. error() then lists those nodes.
+  // Returns true if the only cause of failure is that some nodes could not save the change to disk.
+  // error() then lists the addresses of those nodes.
   bool is_not_journaled() const { return is_not_journaled_; }
   const char* remedy() const { return remedy_; }
-  // Returns the ids (epochs) of the nodes that made the operation fail.
+  // Returns the ids of the nodes that made the operation fail.
   const std::vector<uint64_t>& blocking() const { return blocking_; }
 
  private:
@@ -114,10 +119,11 @@ class Removal {
   Step step_ = Step::kList;
   MemberList list_;
   std::vector<MemberList::Node> targets_;
-  // reached_ lists the nodes that need no further request. The key is the node's id. The value is
-  // the hash of the node list that it reported, or zero.
+  // `reached_` holds the ids of the nodes that need no further request. Each id maps to that node's
+  // hash of the cluster membership, or to 0 if the node sent no hash.
   std::map<uint64_t, uint64_t> reached_;
-  std::map<uint64_t, std::string> away_;  // away_ maps each offline node's epoch to its address.
+  // `away_` maps the id of each node that missed the request to the node's address.
+  std::map<uint64_t, std::string> away_;
   std::set<uint64_t> deferred_;
   std::vector<uint64_t> to_defer_, blocking_;
   std::optional<uint64_t> deferred_membership_;

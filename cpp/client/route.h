@@ -26,8 +26,9 @@ Advertised advertise(std::span<const Address> listen, const std::string& towards
 // empty list and sets `error`.
 std::vector<Address> parse_addresses(const std::string& text, std::string* error);
 
-// Expands each host name that has several IP addresses into one master per address, preferring IPv4
-// over IPv6. Other names are left as they are. Sets `resolved` if any lookup succeeds.
+// One DNS name may stand for several masters. This function replaces such a name with its IP
+// addresses, preferring IPv4 over IPv6. A name with a single address stays as it is. `*resolved` is
+// set if any lookup succeeds.
 std::vector<Address> each_master(std::span<const Address> masters, const Deadline& wait,
                                  bool* resolved);
 

@@ -8,8 +8,9 @@ namespace {
 // Sends an unpin to one node.
 Io unpin_at(NodeSession& session, const SessionPins::Place& place, std::vector<BlockKey> keys,
             wire::Applied* applied) {
-  // A pin without a TTL is released when its session ends, so no unpin is needed then. Sending one
-  // could make a node older than wire version 5 release a persistent pin by mistake.
+  // A pin without a TTL ends with its session. If a new session has begun, the pin is already gone,
+  // so send nothing. An extra unpin could make an old node (before wire version 5) release a
+  // persistent pin instead.
   if (place.owner == 0 && session.incarnation() != place.incarnation) return Io::kDone;
   Exchange exchange(session, session.default_wait());
   if (exchange.ok() && (place.owner == 0 ? exchange.incarnation() == place.incarnation
@@ -49,7 +50,8 @@ SessionPins::Unpinned SessionPins::end(KeySpan keys, bool retries) {
       if (retries) add(own, {&again, 1});
       continue;
     }
-    // Nodes older than wire version 4 return only a count, so assume that it covers the first keys.
+    // An old node (before wire version 4) reports how many keys it unpinned, but not which ones.
+    // Assume that they are the first keys of the request.
     const bool by_key = applied.results.size() == items.size();
     for (size_t i = 0; i < items.size(); ++i) {
       if (by_key ? (applied.results[i] & wire::Applied::kDone) != 0 : i < applied.count)

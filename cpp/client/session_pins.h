@@ -13,12 +13,13 @@ namespace kvstore {
 
 class SessionPins {
  public:
-  // A Place identifies the node session that holds a pin. The pin ends when that session is
-  // replaced.
+  // A Place says where a pin is held: on which node, and in which of this client's sessions with
+  // that node.
   struct Place {
     std::weak_ptr<NodeSession> session;
     uint64_t incarnation = 0;
-    // Only time-limited pins have an owner id, which lets them outlive the session.
+    // A pin with a TTL outlives its session. `owner` identifies the client to the node, so that the
+    // client can still release the pin after reconnecting. It is 0 for pins without a TTL.
     uint64_t owner = 0;
     bool operator<(const Place& other) const {
       const std::pair own(incarnation, owner), others(other.incarnation, other.owner);
@@ -34,8 +35,9 @@ class SessionPins {
     std::vector<BlockKey> others;  // `others` lists the keys that this client has not pinned.
     Io failure = Io::kDone;        // If a node did not answer, this field has the error.
   };
-  // Releases the newest pin on each key. If a node does not answer and the `retries` flag is set,
-  // its pins stay recorded, so that the application can unpin them again later.
+  // Unpins each key once. A key may have several pins; they are released newest first, and a pin
+  // with a TTL last. With `retries`, the client remembers the pins that it failed to release, so
+  // that the application can try again.
   Unpinned end(KeySpan keys, bool retries);
 
   // Drops the pin records of blocks that this client has removed.

@@ -10,7 +10,7 @@ namespace {
 constexpr Nanos kSlowFactor = 8;
 constexpr unsigned kStrikes = 4;
 constexpr double kNewShare = 1.0 / 8;  // A new sample has this weight in the moving average.
-// The fixed overhead of a call is about the cost of transferring this many bytes.
+// Every call has a fixed overhead, which takes about as long as transferring kCallBytes.
 constexpr uint64_t kCallBytes = 16 << 10;
 
 }  // namespace

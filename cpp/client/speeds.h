@@ -20,13 +20,14 @@ class Speed {
   // Returns how long the node has recently taken to transfer `bytes`, or 0 if that is unknown.
   Nanos usual(uint64_t bytes) const;
 
-  // Records the start of a call, so that only one call at a time tests whether a slow node has
-  // recovered.
+  // Records the start of a call. The client avoids a slow node, but now and then lets one call
+  // through to see whether the node has recovered. When that call starts, other calls go back to
+  // avoiding the node.
   void begin(uint64_t bytes, Nanos now);
   static bool may_be_slow(Nanos took) { return took >= timing.cluster.slow_call; }
-  // Records a finished call, and returns whether the node has become slow or has recovered. The
-  // `elsewhere` argument is the usual duration on other nodes, or 0 if unknown. It is needed only
-  // if may_be_slow(took).
+  // Records a finished call, and returns true if the node has just become slow or just recovered.
+  // `elsewhere` is how long other nodes usually take for such a call, or 0 if unknown. Callers may
+  // skip computing it when may_be_slow(took) is false.
   bool end(uint64_t bytes, Nanos took, Nanos elsewhere, Nanos now);
 
  private:
@@ -35,11 +36,12 @@ class Speed {
 
   std::atomic<bool> slow_{false};
   std::atomic<Nanos> avoided_until_{0};
-  mutable std::mutex mutex_;                // This mutex guards the members below.
-  std::array<double, kSizes> ns_a_byte_{};  // Each size class has its own moving average.
+  mutable std::mutex mutex_;  // This mutex guards the members below.
+  // Calls are grouped by size. `ns_a_byte_` is each group's moving average of the time per byte.
+  std::array<double, kSizes> ns_a_byte_{};
   std::array<unsigned, kSizes> strikes_{};  // Each size class counts its consecutive slow calls.
-  // slow_size_ records how large the slow calls were. The node counts as recovered only when a call
-  // at least as large is fast.
+  // A node may be slow only for large calls, so a fast small call does not prove that it has
+  // recovered. `slow_size_` is the smallest size class in which the node was slow.
   size_t slow_size_ = 0;
   Nanos pause_ = 0;
 };

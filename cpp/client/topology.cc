@@ -22,8 +22,8 @@ std::vector<std::string> names_in(const fs::path& folder) {
   return names;
 }
 
-// Returns a NIC's sysfs device path, which is empty for a virtual NIC. A VLAN or bond uses the path
-// of its first lower device.
+// Returns the sysfs path of the hardware behind a network interface, or an empty path if there is
+// none. For a VLAN or bond, it follows the first underlying interface.
 fs::path device_of(const fs::path& nic, int levels = 4) {
   std::error_code failed;
   fs::path device = fs::canonical(nic / "device", failed);
@@ -42,8 +42,8 @@ int numa_node_of(fs::path device) {
   return -1;
 }
 
-// Returns the CPU socket that the process is bound to, or -1 if it is unbound or the host has only
-// one.
+// Returns the CPU socket that the process is bound to. Returns -1 for an unbound process, and on a
+// single-socket host.
 int own_socket(const std::string& root) {
   const HostLimits host(root);
   const std::string field = "Cpus_allowed_list:\t";
@@ -60,7 +60,8 @@ int own_socket(const std::string& root) {
   return -1;
 }
 
-// Two devices are behind one PCIe switch if they share a root port: "pci0000:16/0000:16:02.0/...".
+// Compares the sysfs paths of a GPU and a NIC. If both run through the same PCIe root port, such as
+// "pci0000:16/0000:16:02.0", the devices share a switch.
 std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   const auto [rest, other] = std::mismatch(gpu.begin(), gpu.end(), nic.begin(), nic.end());
   const auto is_bus = [](const fs::path& part) { return part.string().starts_with("pci"); };
@@ -71,8 +72,8 @@ std::optional<Nearness> by_sysfs(const fs::path& gpu, const fs::path& nic) {
   return std::nullopt;
 }
 
-// Returns the offsets of the XML elements that enclose a device: <system>, <cpu>, and one <pci> per
-// switch.
+// Finds a device in NCCL's XML topology file, and returns the offsets of its ancestor elements.
+// Those are <system>, then <cpu>, then one <pci> for each PCIe switch above the device.
 std::vector<size_t> elements_around(const fs::path& device, const std::string& xml) {
   const auto names_it = [&](std::string_view tag) {
     return std::ranges::any_of(std::array{device, device.parent_path()}, [&](const fs::path& one) {

@@ -12,8 +12,8 @@ namespace kvstore {
 struct Nearness {
   enum class By : uint8_t { kChoice, kSwitch, kBus, kSocket, kNothing };
   By by = By::kNothing;
-  // switches_apart counts the PCIe levels between the GPU and the switch that it shares with the
-  // NIC.
+  // When the GPU and the NIC are under a common PCIe switch, `switches_apart` is the number of hops
+  // from the GPU up to that switch.
   int switches_apart = 0;
   auto operator<=>(const Nearness&) const = default;  // A nearer NIC compares as less.
   const char* name() const;
@@ -22,7 +22,8 @@ struct Nearness {
 // Home describes where a client runs, so that the nearest NICs can be chosen.
 struct Home {
   std::vector<std::string> nics;  // If the user lists NICs here, the topology is ignored.
-  // `gpu` is a PCI address. If it is empty, distance is measured from the process's CPUs.
+  // `gpu` is the PCI address of the client's GPU. If it is empty, the client prefers the NICs near
+  // its own CPU socket.
   std::string gpu;
   std::string root;  // Tests set this path prefix to use a fake /sys and /proc.
 

@@ -24,6 +24,7 @@ Transfers::~Transfers() {
 CallLimits Transfers::in_background(CallLimits limits, Kind kind, bool idle) {
   const Nanos now = monotonic_now(), timeout = limits.deadline - now;
   limits.traffic = &traffic_;
+  // A save pauses to let loads go first. Limit the pause, so that constant loads cannot starve it.
   if (kind == Kind::kSave && limits.waits)
     limits.yield_until = now + std::min(timeout / 4, timing.call.save_yield);
   if (idle && limits.waits) limits.idle_timeout = timeout;
@@ -107,8 +108,8 @@ void Transfers::work(Kind kind) {
 }
 
 void Transfers::finish(const std::shared_ptr<Transfer>& transfer) {
-  // Destroy the closure before waking any waiter, because it still holds references to the caller's
-  // memory.
+  // The `work` closure still refers to the caller's buffers. The caller may free or reuse them as
+  // soon as the transfer is marked done, so destroy the closure first.
   transfer->work = nullptr;
   transfer->finished = monotonic_now();
   {
@@ -175,7 +176,8 @@ void Transfers::cancel(Transfer& transfer) {
   waiting.erase(at);
   running_.push_back(queued);
   lock.unlock();
-  // Running the cancelled transfer here does not block, because it only records the cancellation.
+  // work() must still run, because it fills in the transfer's result. It sees the `cancelled` flag
+  // and returns at once, so this thread does not block.
   queued->work(*queued);
   finish(queued);
   if (!transfer.is_save) traffic_.loads.fetch_sub(1);

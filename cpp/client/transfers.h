@@ -1,12 +1,11 @@
 // Transfers runs store calls in the background.
 //
-//   1. submit() queues a transfer.
-//   2. A worker runs it. Every transfer finishes exactly once; cancel() only makes that sooner.
-//   3. wait() or drain() collects the finished transfer.
+// submit() queues a transfer, a worker thread runs it, and wait() or drain() collects the result.
+// Every transfer finishes exactly once, even if it is cancelled.
 //
 // Threads: all methods are thread-safe. Workers start on first use, and never need the GIL.
-// Ownership: it owns the workers and two event descriptors. One signals that there are transfers to
-// drain, and the other wakes event loops that await a transfer.
+// Ownership: the object owns the worker threads, and the descriptors that event_fd() and await_fd()
+// return.
 #pragma once
 
 #include <array>
@@ -29,7 +28,7 @@
 namespace kvstore {
 
 struct Transfer {
-  // Returns `limits` tied to this transfer, so that cancelling the transfer cancels the call.
+  // Returns a copy of `limits` that makes the call stop when this transfer is cancelled.
   CallLimits bind(CallLimits limits) const {
     limits.cancelled = &cancelled;
     return limits;
@@ -39,9 +38,9 @@ struct Transfer {
   std::atomic<bool> cancelled{false};
   std::atomic<bool> done{false};
   bool is_save = false;
-  // `prefix` identifies a prompt before a save appends to it, and `end` identifies it afterwards.
-  // The ids keep a prompt's saves in order, so that a save need not resend the earlier blocks' keys
-  // (node/registered_prefixes.h).
+  // A long prompt is saved in several pieces. `prefix` identifies the prompt before this piece, and
+  // `end` identifies the prompt with this piece added. The queue uses the ids to save the pieces in
+  // order, which avoids resending the earlier keys (node/registered_prefixes.h).
   struct Ids {
     uint64_t prefix = 0, end = 0;
   } chain;
@@ -61,12 +60,8 @@ class Transfers {
  public:
   static constexpr size_t kFinishedMax = 65536;
 
-  // Matches, loads and saves each have their own queue and workers. Loads have priority, so a save
-  // pauses while any are pending. To avoid starvation, the pause ends after a quarter of the save's
-  // timeout or after timing.call.save_yield, whichever comes first.
-  //
-  // A save becomes urgent when a thread waits for it, and moves to the front of its queue. All
-  // saves then stop yielding to loads, so that a worker becomes free for the urgent one.
+  // Prefix lookups, loads and saves each have their own queue and worker threads. Loads have
+  // priority, so a save pauses while any load is pending.
   enum class Kind : uint8_t { kMatch, kLoad, kSave };
 
   Transfers() = default;
@@ -75,23 +70,23 @@ class Transfers {
   Transfers(const Transfers&) = delete;
   Transfers& operator=(const Transfers&) = delete;
 
-  // Queues `work`. If the `here` flag is set, runs it on the calling thread instead, which is
-  // faster for very short work. Returns null if kFinishedMax finished transfers are still
-  // uncollected.
+  // Queues `work` for a worker thread. With `here`, the calling thread runs it instead, which is
+  // faster for very short work. Returns null if too many results are uncollected (kFinishedMax).
   std::shared_ptr<Transfer> submit(std::function<void(Transfer&)> work, bool here,
                                    Kind kind = Kind::kSave, Transfer::Ids chain = {});
-  // Returns the limits for a background transfer. If the `idle` flag is set, the transfer times out
-  // only when none of the client's transfers is making progress.
+  // Adapts a call's time limits for running in the background. With `idle`, the timeout restarts
+  // whenever any of this client's background transfers makes progress.
   CallLimits in_background(CallLimits limits, Kind kind, bool idle);
-  // Moves an unfinished save to the front of its queue, and stops saves from pausing for loads.
+  // Speeds up a save that a thread is waiting for. The save jumps the queue. Until it is done,
+  // loads lose their priority over saves, so that running saves finish and free a worker.
   void hurry(Transfer& transfer);
   // Waits for the transfer, and returns false on timeout. After a successful wait, drain() no
   // longer returns the transfer.
   bool wait(Transfer& transfer, Nanos deadline);
   // Collects the finished transfers, in the order in which they finished.
   std::vector<std::shared_ptr<Transfer>> drain();
-  // Cancels a transfer. A load or save that is still queued finishes on the calling thread, because
-  // all workers may be stalled.
+  // Cancels a transfer. All workers may be stuck, so a queued load or save does not wait for one.
+  // The calling thread marks it as finished instead.
   void cancel(Transfer& transfer);
   void cancel_all();
   size_t num_unfinished() const;
@@ -99,12 +94,13 @@ class Transfers {
   // Returns a descriptor that is readable whenever drain() has transfers to return. Signalling
   // starts with the first call to this method.
   int event_fd();
+  // Returns the descriptor that wakes an event loop while it awaits a transfer.
   int await_fd() const { return await_event_.fd(); }
   // Sets whether every finished transfer also signals await_fd().
   void set_awaiting(bool awaiting) { awaiting_.store(awaiting); }
 
  private:
-  static constexpr unsigned kWorkers = 2;  // Each queue has this many worker threads.
+  static constexpr unsigned kWorkers = 2;  // kWorkers is the number of threads per queue.
   struct Queue {
     std::deque<std::shared_ptr<Transfer>> waiting;
     std::condition_variable submitted;

@@ -15,20 +15,22 @@ class TransportChoice {
                   std::function<bool()> is_cluster)
       : first_(std::move(node)), cluster_(std::move(cluster)), is_cluster_(std::move(is_cluster)) {}
   ~TransportChoice() {
-    // End the active client first, so that it notifies the server. Both clients share one session,
-    // which the unused client's destructor would close silently.
+    // The single-node client and the cluster client share one session. Destroying the unused client
+    // would close that session without telling the server. So end the active client first.
     if (cluster_ != nullptr) current().end();
   }
 
-  // Returns the active transport. The first handshake may change it, so use call() for work that
-  // may have to connect. Grants and leases must be released on the transport that created them.
+  // Returns the client in use: single-node or cluster. The choice may change on first contact with
+  // the server, so use call() for anything that may have to connect. Always release a lease or a
+  // write reservation through the client that obtained it.
   Transport& current() const { return cluster_ != nullptr && is_cluster_() ? *cluster_ : *first_; }
-  // Returns the registry of user buffers that transfers are using. Both transports use the same
-  // registry, so that no entry is lost when the client switches to the cluster transport.
+  // Returns the object that tracks which of the application's buffers are in use by transfers. The
+  // object stays the same when we switch from the single-node client to the cluster client.
   Loans& loans() const { return first_->loans(); }
 
-  // Returns work(transport). If this call's handshake reveals that the server is a master, the work
-  // is rerun with the cluster client. That is safe, because the first attempt transferred nothing.
+  // Runs `work` on the client in use, and returns its result. The single-node client may connect
+  // and find that the server is a master. `work` then runs again on the cluster client. That is
+  // safe, because the first attempt transferred nothing.
   template <class Work>
   auto call(const Work& work) const {
     while (true) {

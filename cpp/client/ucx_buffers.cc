@@ -84,7 +84,7 @@ std::unique_ptr<UcxBuffers::OnGpu> UcxBuffers::make_on_gpu(RemoteMemory& remote_
 UcxBuffers::OnGpu::~OnGpu() {
   if (region == nullptr) return;
   const Device::Current current(memory->device());
-  region.reset();  // The region must be deregistered before its memory is freed.
+  region.reset();  // Deregister the GPU memory from the NIC before the memory is freed.
 }
 
 }  // namespace kvstore

@@ -23,10 +23,12 @@ class UcxBuffers {
     std::shared_ptr<void> loan{};  // The buffer is released when this pointer is destroyed.
     explicit operator bool() const { return slots.memory != nullptr; }
   };
-  // Borrows a buffer. `gpu` is null for host memory, and `path` is nullopt for TCP. If the NIC
-  // cannot register more memory, the path is marked as failed and the buffer is empty.
-  // REQUIRES: the GPU's context is current, or UCX 1.16 to 1.18 mistakes GPU memory for host
-  // memory.
+  // Borrows a staging buffer for one transfer. `path` selects the local NIC, and is nullopt for
+  // TCP. `gpu` is null for blocks in host memory. If RDMA registration fails, this method marks the
+  // NIC as failed and returns an empty Buffer.
+  //
+  // REQUIRES: the GPU's CUDA context is current. Otherwise UCX 1.16 to 1.18 treats GPU memory as
+  // host memory.
   Buffer take(RemoteMemory& remote_memory, std::optional<size_t> path, uint64_t bytes, GpuCall* gpu,
               const Deadline& wait);
 

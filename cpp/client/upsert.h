@@ -1,17 +1,14 @@
 // This file implements the upsert of Mooncake's API on a store whose blocks are immutable.
 //
-//   1. Look up the keys, and check that the removal and the put can succeed.
-//   2. Remove the keys on every node. The tombstones keep node-to-node copies from restoring them.
+// An upsert overwrites values in four steps:
+//   1. Check that steps 2 and 3 can succeed.
+//   2. Remove the old values on every node. Tombstones stop replication from restoring them.
 //   3. Put the new values.
-//   4. Compare the values on all nodes, and start again for keys that conflict.
+//   4. Compare the nodes' values, and start again for any key on which they disagree.
 //
-// Concurrent upserts of one key may write to different nodes. The later writer sees both values
-// when it compares the nodes, and retries. It also retries if the set of nodes has changed, because
-// a node that left could return with the other value.
-//
-// Removing old values costs a round trip to every node, so the first attempt skips it for new keys.
-// All nodes must then confirm that they hold no conflicting value. The shortcut is off while
-// replicas are being repaired.
+// Two clients may upsert the same key at once, and write to different nodes. Each client compares
+// all nodes afterwards, so the later one sees both values and retries. A client also retries if a
+// node has joined or left, because a missing node could return with a different value.
 #pragma once
 
 #include <algorithm>
@@ -25,41 +22,45 @@ namespace kvstore {
 
 struct UpsertView {
   bool any_held = true;
-  // If set, no blocks are being copied between nodes to repair replicas or drain a node.
+  // `quiet` is true if a key that the master cannot find is certain to be absent. The master cannot
+  // promise that during replica repair, for example, or when a node has an SSD tier.
   bool quiet = false;
-  // If set, the upsert must raise a counter on all nodes (values/upsert_counter.h), so that an
-  // offline node can later tell that it missed an upsert. This is needed when masters do not
-  // persist the node list.
+  // A node that was offline must learn that it missed an upsert. Normally the master tells it, but
+  // that needs a persistent node list. Without one, `needs_counter` is true, and the client raises
+  // a counter on the online nodes. The returning node then sees that it is behind.
   bool needs_counter = false;
-  // If set, this client has already raised the upsert counter on the current set of nodes.
+  // Nodes detect missed upserts through a counter (values/upsert_counter.h). `counter_raised` is
+  // true if this client has raised that counter since the node list last changed.
   bool counter_raised = false;
 };
 
-// UpsertIo does the I/O of an upsert, and the simulation replaces it with a fake. Each call applies
-// to the keys last passed to look(), and each vector has one flag per key. An exception ends the
-// upsert.
+// UpsertIo does the I/O of an upsert, so that a simulation can replace it with a fake. look()
+// selects the keys that the other methods then work on. Each vector<bool> has one entry per
+// selected key. Any method may throw to abort the upsert.
 class UpsertIo {
  public:
   virtual ~UpsertIo() = default;
   virtual UpsertView look(const std::vector<size_t>& items) = 0;
-  // Throws if the removal or the put would fail, so that the old values are not removed in vain.
+  // An upsert removes the old values and then puts the new ones. check() runs first, and throws if
+  // either step is bound to fail, so that the old values are not lost for nothing.
   virtual void check() = 0;
   // Removes the keys on every node, and returns which of them had a persistent pin.
   virtual std::vector<bool> remove() = 0;
-  // Raises the upsert counter on all nodes. Returns false if the node list has changed since
-  // look().
+  // Raises a counter on every online node, so that an offline node can later see that it missed an
+  // upsert. Returns false if the node list has changed since the keys were looked up.
   virtual bool raise_counter() = 0;
   // Stores the new values, and pins those marked in `pinned`. Returns which keys another writer had
   // stored first.
   virtual std::vector<bool> put(const std::vector<bool>& pinned) = 0;
-  // Returns for each key whether two nodes may hold different bytes.
+  // Compares the stored values across nodes. Returns true for each key on which they may disagree.
   virtual std::vector<bool> compare() = 0;
   virtual void pause(Nanos duration) = 0;
   virtual Nanos now() = 0;
 };
 
-// Runs an upsert, and returns the indices of the keys that still conflicted with other writers at
-// the timeout. Those keys are removed, so that no conflicting values remain.
+// Runs an upsert, and retries any key that another client writes at the same time. At the timeout,
+// it gives up on the remaining keys and returns their indices. It removes those keys from the
+// store, so that no two nodes hold different values.
 inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos timeout,
                                       uint64_t seed) {
   constexpr Nanos kPauseMax = 100 * kMillisecond;
@@ -80,6 +81,9 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   };
 
   UpsertView view = io.look(items);
+  // Removing old values costs a round trip to every node. If the master is sure that all the keys
+  // are new, try the put without that step. All nodes must still confirm afterwards that they hold
+  // no different value.
   if (view.quiet && !view.any_held) {
     if (!view.needs_counter || view.counter_raised || io.raise_counter()) put_and_keep_conflicts();
     if (items.empty()) return items;
@@ -99,11 +103,12 @@ inline std::vector<size_t> run_upsert(UpsertIo& io, size_t num_items, Nanos time
   }
 }
 
-// Raises the upsert counter on all nodes (values/upsert_counter.h). The callback raises every
-// node's counter to at least `to`, and returns the highest value found.
+// Advances a counter on all online nodes, so that an offline node can later see that it missed an
+// upsert (values/upsert_counter.h). The callback must raise each node's counter to at least `to`,
+// and return the highest value among the nodes.
 inline void raise_upsert_counter(const std::function<uint32_t(uint32_t to)>& raise_at_all) {
-  // Start from the highest counter, since the nodes may disagree while another client is raising
-  // it.
+  // Another client may be halfway through raising the nodes' counters, so their values may differ.
+  // Start from the highest value.
   const uint32_t from = std::max(1U, raise_at_all(1));
   for (uint32_t to = from; to <= from + 3; ++to) raise_at_all(to);
 }

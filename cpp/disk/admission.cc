@@ -9,8 +9,8 @@ namespace {
 // The table that remembers which blocks were denied admission has one entry per 64 KiB of SSD.
 constexpr uint64_t kBytesPerMark = 64 << 10;
 constexpr double kDay = 86'400e9;
-// The SSD write budget is a token bucket. It holds ten minutes' worth of writes, which limits the
-// size of a burst. The daily write limit includes one such burst.
+// A token bucket limits SSD writes. kBurst is its size: ten minutes' worth of writes, given in ns.
+// The bucket refills slowly enough that even a day with a full burst stays within the daily limit.
 constexpr double kBurst = 600e9;
 // The write budget has a reserve that only reused blocks may spend. The reserve is at most 1/16 of
 // the SSD's capacity.

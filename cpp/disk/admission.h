@@ -22,7 +22,7 @@ class Admission {
   bool admits_all() const { return refused_.empty(); }
   bool has_budget() const { return bytes_per_ns_ > 0; }
   // Returns whether a block may be written to the SSD. `name` is a hash of its key. A block that
-  // comes back after being refused is evidently in demand, so it counts as reused.
+  // was refused once is admitted the next time, because its return shows that it is in demand.
   bool admits(uint64_t name, bool reused, bool tier_full, Nanos now);
   // Charges a write to the budget, or returns false if too little budget is left. Every write of
   // blocks must be charged here.
@@ -34,7 +34,8 @@ class Admission {
 
   const bool only_reused_;
   const double bytes_per_ns_, balance_max_;
-  // Only blocks that were used more than once may spend this part of the write budget (in bytes).
+  // The last `for_reused_` bytes of the SSD write budget are reserved for blocks that were used
+  // more than once.
   const double for_reused_;
   std::mutex mutex_;  // The mutex guards the members below.
   // This table remembers refused blocks by a 16-bit hash. A collision overwrites the older entry.

@@ -24,10 +24,10 @@ namespace {
 constexpr char kMagic[16] = "kvstore blocks";
 constexpr uint32_t kFormat = 1;
 constexpr Nanos kLockTimeout = 2'000 * kMillisecond;
-// Regions start 1 MiB into the file, which leaves room for the header to grow.
+// Block data starts 1 MiB into the file, which leaves room for the header to grow.
 constexpr uint64_t kFirstRegion = uint64_t{1} << 20;
-// The region size is chosen to give about this many regions. Large files have more, because the
-// region size is capped.
+// The SSD tier writes and reuses its file in equal pieces, called regions. It aims for about 64 of
+// them. A large file has more, because a region is at most 64 MiB.
 constexpr uint64_t kRegionsWanted = 64;
 
 struct Header {
@@ -35,7 +35,7 @@ struct Header {
   uint32_t format;
   uint32_t checksum;  // The CRC32C covers the whole header, with this field set to zero.
   Id id;
-  // In kvstore 0.1, one SSD tier was striped over `num_files` files. `file` is this file's index.
+  // kvstore 0.1 spread one SSD tier over `num_files` files. `file` is this file's index among them.
   uint32_t file;
   uint32_t num_files;
   uint64_t region_bytes;

@@ -1,8 +1,8 @@
 // DiskFile is the preallocated file that holds the blocks of one disk of the SSD tier.
 //
-// The file header stores the disk's id and region size. It also stores the number of the last
-// journal transaction that deleted blocks. Startup uses that number to reject an outdated journal,
-// which would bring deleted blocks back.
+// A separate journal lists the blocks in this file. Loading an old copy of that journal would bring
+// deleted blocks back. So the file header stores the number of the last journal transaction that
+// deleted blocks, and startup rejects any older journal.
 //
 // Threads: after open() and reinitialize(), only the file header changes, and a mutex guards it.
 // Ownership: the object owns the file descriptor, and the lock that keeps other kvstore instances
@@ -37,8 +37,8 @@ class DiskFile {
   DiskFile(const DiskFile&) = delete;
   DiskFile& operator=(const DiskFile&) = delete;
 
-  // This struct holds the file header as it was read at startup. `file` and `num_files` matter only
-  // for data written by kvstore 0.1, which striped the SSD tier over several files.
+  // Found holds the file header as it was read at startup. `file` and `num_files` matter only for
+  // data written by kvstore 0.1, which spread one SSD tier over several files.
   struct Found {
     Id id;
     uint32_t file = 0;
@@ -58,12 +58,14 @@ class DiskFile {
   static uint64_t spare_page();
   void unlock() const;
   // The next four methods return 0 on success, or an errno value.
-  int reinitialize();  // Gives the file a new id, which invalidates its old journal.
-  // Makes the next startup discard all blocks, by writing a random id to the file header so that
-  // the journal no longer matches it. The result of id() does not change.
+  //
+  // Gives the file a new random id. Existing journals name the old id, so they no longer apply.
+  int reinitialize();
+  // Makes the next startup discard all blocks in this file. It overwrites the id in the file
+  // header, so that the journal no longer matches the file. The running process keeps the old id.
   int void_header();
-  // Saves the latest journal transaction number and the region layout in the file header. If the
-  // header already has this number or a higher one, nothing is written.
+  // Rewrites the file header with a new journal transaction number, so that startup can reject any
+  // older journal. Does nothing if the header already has this number or a higher one.
   int write_number(uint64_t number);
   int sync() const;
 

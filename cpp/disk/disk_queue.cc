@@ -121,7 +121,7 @@ std::shared_ptr<DiskMemory> DiskMemories::take(size_t bytes) {
     const std::lock_guard lock(mutex_);
     const auto at = std::find_if(spare_.rbegin(), spare_.rend(), [&](const auto& spare) {
       return spare->bytes().size() == wanted;
-    });  // Searching backwards finds the most recently used buffer.
+    });  // The search runs backwards, to find the most recently used buffer.
     if (at != spare_.rend()) {
       memory = std::move(*at);
       spare_.erase(std::next(at).base());

@@ -3,8 +3,8 @@
 // Threads: any thread may submit requests. A request's `done` callback runs exactly once, on a
 // thread of the queue, and must return quickly.
 //
-// Ownership: the queue does not own the I/O buffers. Capture a shared_ptr to the buffer in the
-// `done` callback, so that it stays valid even if the caller times out.
+// Ownership: the queue does not own the I/O buffers. A request may still be running after its
+// caller has timed out. To keep the buffer alive, capture its shared_ptr in the `done` callback.
 #pragma once
 
 #include <cstddef>
@@ -52,7 +52,7 @@ class DiskMemories : public std::enable_shared_from_this<DiskMemories> {
  private:
   void give(std::unique_ptr<DiskMemory> memory);
 
-  const size_t kept_max_;  // The pool caches at most this many bytes of unused buffers.
+  const size_t kept_max_;  // The pool keeps at most `kept_max_` bytes of unused buffers.
   std::mutex mutex_;
   std::vector<std::unique_ptr<DiskMemory>> spare_;  // mutex_ guards spare_ and kept_.
   size_t kept_ = 0;
