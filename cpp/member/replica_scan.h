@@ -19,7 +19,8 @@ class ReplicaScan {
 
   uint64_t number() const { return number_; }
 
-  // Adds the next batch of blocks to a report, if the master has asked for more of this scan.
+  // The master checks this node's blocks for missing replicas, one batch at a time. If the master
+  // has asked for the next batch, this function adds that batch to the node's report.
   void add_next_batch(const wire::CopyInstructions& instructions, Nanos now,
                       wire::CopyDelta* delta) {
     if (number_ == 0 || instructions.scan != number_ || !instructions.wants_candidates) return;
@@ -29,13 +30,15 @@ class ReplicaScan {
                              delta->candidates.size() < wire::kCandidatesMax &&
                              (instructions.counts || bytes < kBatchBytes);) {
       wire::ReplicaCandidate& next = delta->candidates.emplace_back(candidates_[next_++]);
-      if (next.age > 0) next.age += now - began_;  // A pinned block's age stays zero.
+      // Add the time that has passed since the blocks were listed. A pinned block always counts as
+      // just used, so its age stays zero.
+      if (next.age > 0) next.age += now - began_;
       bytes += next.bytes;
     }
     delta->scan_ends = next_ == candidates_.size();
   }
-  // Returns the keys in the last batch whose entry in `flags` is nonzero. `flags` has one entry per
-  // block of that batch.
+  // A draining node lists its blocks to the master in batches. The master answers with one flag per
+  // block, which is set if other nodes hold that block. Returns the keys of the flagged blocks.
   std::vector<BlockKey> pick_from_last_batch(std::span<const uint8_t> flags) const {
     std::vector<BlockKey> keys;
     for (size_t i = 0; flags.size() == next_ - last_ && i < flags.size(); ++i) {
@@ -49,7 +52,7 @@ class ReplicaScan {
   uint64_t number_ = 0;
   std::vector<wire::ReplicaCandidate> candidates_;
   Nanos began_ = 0;
-  // These indices into candidates_ mark the starts of the previous batch and the next one.
+  // The last batch sent to the master was the range [last_, next_) of `candidates_`.
   size_t last_ = 0, next_ = 0;
 };
 

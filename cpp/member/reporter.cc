@@ -13,7 +13,7 @@ constexpr uint64_t kBurstShare = 64;
 // a report.
 constexpr size_t kKeysInMessage = 16384;
 
-// Splits the changes into messages of bounded size. One stripe's resync may span several messages.
+// Splits the lists of added and dropped blocks into messages of at most kKeysInMessage keys.
 std::deque<wire::Report> messages_of(const std::vector<StripeChanges>& reports) {
   std::deque<wire::Report> messages(1);
   messages.back().stripes.reserve(reports.size());
@@ -157,8 +157,8 @@ std::optional<wire::Report> Reporter::next_report(Nanos now) {
   return report;
 }
 
-// Returns whether the node accepts this master's eviction hints. A node with an SSD tier needs a
-// master of wire version 4 or later, since older masters plan only for DRAM.
+// Returns whether this master may tell the node which blocks to evict. Masters before wire version
+// 4 consider only DRAM, so a node with an SSD does not ask for their advice.
 bool Reporter::takes_plans() const {
   return node_.blocks().planned.on() && (node_.tier() == nullptr || connection_.version >= 4);
 }
@@ -170,13 +170,13 @@ Nanos Reporter::pause() const {
 void Reporter::begin_round(Nanos now) {
   Connection& sent = connection_;
   sent.round = node_.report_rounds().begin(index_);
-  // Collect the finished copy orders before the block changes, so that the changes include every
-  // copied block. The master must receive those blocks before it sees an order as finished.
+  // The master must learn of a new replica before it hears that the copy has finished. So collect
+  // the finished copies first, and the list of new blocks afterwards.
   if (!sent.resyncs) sent.delta = agent_.orders.delta(index_, now);
   const wire::CopyDelta& delta = sent.delta;
   std::vector<uint64_t> applied = take_durable_removals();
-  // Keep reporting `restoring` for one round after the restore ends, so that the master has
-  // received all restored blocks when the flag turns false.
+  // After a restart, the node tells the master that it is `restoring` its old blocks. Keep that
+  // flag set until all of those blocks have been reported, even if the restore itself has ended.
   const bool restoring = node_.is_restoring(),
              was_restoring = std::exchange(was_restoring_, restoring);
   const wire::Restart restart{0, was_restoring || restoring,
@@ -208,8 +208,8 @@ void Reporter::begin_round(Nanos now) {
   sent.unsent.back().applied = std::move(applied);
 }
 
-// Returns the ids of the deferred block removals that can be acknowledged to the master, because
-// this node has applied them and a crash can no longer undo them.
+// The master resends the remove requests that this node missed while offline. Returns the ids of
+// the requests that the node can now acknowledge, because a crash can no longer undo them.
 std::vector<uint64_t> Reporter::take_durable_removals() {
   auto& waiting = connection_.unacknowledged;
   const auto durable = std::ranges::partition(
@@ -231,7 +231,9 @@ bool Reporter::is_report_due(Nanos now) const {
          has_uses || node_.stale_mark().is_pending();
 }
 
-// Returns the prompts to relay from the standby masters. Only the leader receives them.
+// The leading master plans evictions from the prompts that clients look up. Standby masters forward
+// their prompts to the leader through the nodes. Returns those prompts if this master is the
+// leader.
 std::vector<wire::Prompt> Reporter::take_prompts() {
   std::vector<wire::Prompt> prompts;
   if (agent_.orders.follows(index_)) prompts = agent_.matches.take_prompts();
@@ -286,16 +288,16 @@ void Reporter::count(Nanos now) {
     counts_.disk_id = tier->ids().front();
     counts_.disk_on = tier->status().online;
   } else if (node_.keeps_pool()) {
-    // Report a persistent DRAM pool as an empty disk. Old clients assume that only a node with a
-    // disk can keep blocks across a restart.
+    // This node has no SSD, but its DRAM pool survives a restart. Old clients assume that only
+    // disks survive restarts, so report the pool as an empty disk.
     counts_.disk_id = node_.pool_id();
     counts_.disk_on = true;
   }
   counted_at_ = now;
 }
 
-// Returns true if the node must report its memory usage now: either a pin request needs it for a
-// quota check, or a burst of puts has made the last report stale.
+// Returns true if the master needs this node's memory usage right now, to enforce tenant quotas.
+// That happens when a client pins blocks under a quota, and after a burst of puts.
 bool Reporter::usage_is_urgent() {
   const uint64_t wanted = node_.report_rounds().usage_requests();
   const uint64_t committed =

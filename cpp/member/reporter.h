@@ -26,15 +26,15 @@ class Reporter {
 
   const Address& dial() const { return addresses_[turn_ % addresses_.size()]; }
   bool has_other_addresses() const { return addresses_.size() > 1; }
-  // Returns the Join to send, or nullopt if another reporter is already connected to this master.
+  // Returns the request with which the node joins the cluster. Returns nullopt if the node already
+  // has another connection to the same master.
   std::optional<wire::Join> on_connected(uint64_t master_epoch, uint16_t version,
                                          Advertised advertised, Nanos now);
   // Returns why the master refused the node, or an empty string if the node has joined.
   std::string on_joined(const wire::Joined& joined, Nanos now);
 
-  // Returns the next report, or nullopt once all pending changes have been sent. After nullopt,
-  // call again when pause() has elapsed, or earlier if a request is waiting for a report
-  // (node/report.h).
+  // Returns the next report for the master, or nullopt if there is nothing left to send. After
+  // nullopt, the caller sleeps for pause(). A put may end that sleep early (node/report.h).
   std::optional<wire::Report> next_report(Nanos now);
   // Applies a reply. Returns false if the master does not know this node, which must then rejoin.
   bool on_reply(wire::Reported reply, Nanos now);
@@ -42,26 +42,28 @@ class Reporter {
 
   // Handles a lost connection, and returns when to reconnect. An empty `error` is not logged.
   Nanos on_lost(const std::string& error, Nanos now);
-  // Returns the report to send at shutdown. Pass true for `stays` if the node may restart with its
-  // blocks, so that the master keeps it as an offline member.
+  // Returns the report to send at shutdown. Set `stays` if the node may come back with its blocks.
+  // The master then lists the node as offline instead of removing it from the cluster.
   wire::Report last_report(bool stays, Nanos now);
 
  private:
   // Connection holds the reporting state that is reset when the connection is lost.
   struct Connection {
-    uint32_t number = 0;  // The master assigns this node number. It is zero before the join.
+    uint32_t number = 0;  // `number` is the id that the master gave this node, or 0 before joining.
     uint16_t version = 0;
     std::optional<uint64_t> round;
-    std::deque<wire::Report> unsent;  // These reports remain to be sent in the current round.
+    std::deque<wire::Report> unsent;
     // `resyncs` is true while the node has more of its full block list to resend.
     bool resyncs = false;
-    wire::CopyDelta delta;  // This replication status is sent with the last of the queued reports.
+    // `delta` tells the master about replication, for example which copies have finished. It is
+    // sent with the last queued report.
+    wire::CopyDelta delta;
     Nanos asked_at = 0;
     uint64_t namespaces_reported = 0, versions_seen = 0;
     uint64_t revocations_reported = 0, revocations_seen = 0;
     std::vector<wire::NamespaceUsage> usage_reported;
-    // These ids identify the deferred block removals that the node has received from the master but
-    // not yet acknowledged.
+    // The master resends the remove requests that this node missed while offline. Their ids stay in
+    // this list until the node acknowledges them.
     std::vector<uint64_t> unacknowledged;
   };
   bool takes_plans() const;
@@ -79,7 +81,8 @@ class Reporter {
   Agent& agent_;
   Node& node_;
   const size_t index_;
-  // The configured address comes first, followed by those that the master advertises.
+  // One master may have several addresses. The first comes from the node's configuration, and the
+  // master supplies the others when the node joins.
   std::vector<Address> addresses_;
   size_t turn_ = 0, failovers_left_ = 0;
   Connection connection_;

@@ -23,15 +23,15 @@ Restoration::Restoration(Node& node, LogEvent log, Nanos now)
 
 bool Restoration::on_missed(std::span<const wire::Missed> missed, Nanos now) {
   if (missed.empty()) return false;
-  // Several masters may send the same block removal. Hold the lock throughout, so that a second
-  // thread cannot treat the removal as done while it is only half applied.
+  // Two masters may send the same remove request, on different threads. Hold the lock throughout,
+  // so that the second thread cannot skip the request as done while the first is still applying it.
   const std::lock_guard lock(mutex_);
   for (const wire::Missed& each : missed) {
     if (!durable_.try_emplace(each.name, false).second) continue;
     const bool before_pins = node_.is_restoring();
     apply(each, now);
-    // If the node is still restoring its persistent pins, save the unpin request and apply it again
-    // afterwards.
+    // A restarting node may get an unpin request before it has restored its pins. The restore would
+    // bring the pin back, so save the request and apply it again afterwards.
     undurable_.push_back(
         before_pins && each.unpins ? each : wire::Missed{each.name, {}, false, false, {}});
   }
@@ -44,7 +44,8 @@ void Restoration::apply(const wire::Missed& missed, Nanos now) {
   const Namespace* const space = blocks.namespaces.find(missed.digest);
   if (space == nullptr) return;
   const RoomChange change(node_);
-  blocks.clock.next(now);  // Advance the clock, from which the tombstones take their timestamps.
+  // Each removed block leaves a tombstone with a timestamp, so bring the clock up to date first.
+  blocks.clock.next(now);
   for (const BlockKey& key : missed.keys) {
     if (!missed.unpins) node_.warm_restart().note_removal(key, *space);
     missed.unpins ? blocks.table.unkeep(key, *space) : blocks.table.remove(key, *space);
@@ -98,12 +99,13 @@ bool Restoration::on_registered(const wire::Reported& reply, Nanos now) {
   return std::exchange(mark_seen_, name) != name;
 }
 
-// Sends the membership id only if no master has confirmed this node recently. Otherwise a lagging
-// master could mistake the node for an expired member, and make it drop its blocks.
 void Restoration::describe(wire::Join* join, Nanos now) const {
   const std::lock_guard lock(mutex_);
   if (membership_id_ == 0) return;
   for (DiskHistory& disk : join->disks) disk.membership_id = 0;
+  // The id tells the master "I was in this cluster before". A lagging master may not know the node
+  // yet, and would then make it drop its blocks as outdated. So omit the id if any master has
+  // recently confirmed that the node is in the cluster.
   if (now - registered_at_ > timing.master.absence) join->membership_id = membership_id_;
 }
 
@@ -120,7 +122,8 @@ bool Restoration::on_reply(bool caught_up, const Address& master, Nanos now) {
     return !caught_up_.load() && outdated_disks().empty() && !caught_up_.exchange(true);
   if (caught_up_.load() || !node_.is_restoring()) return false;
   const std::lock_guard lock(mutex_);
-  // Delay the first warning, because a short wait is normal at startup.
+  // The node is still waiting to hear which blocks were removed while it was down. A short wait is
+  // normal at startup, so delay the first warning.
   if (warned_at_ == 0) warned_at_ = now - timing.member.warn_again + timing.etcd.holds;
   if (now - warned_at_ < timing.member.warn_again) return false;
   warned_at_ = now;
@@ -153,8 +156,8 @@ Nanos Restoration::advance(Nanos now) {
   std::unique_lock lock(mutex_);
   if (mark_ends) undurable_.push_back({node_.stale_mark().end(), {}, false, false, {}});
   const std::vector<wire::Missed> applied = undurable_;
-  // Replay each saved unpin only once. A second replay could remove pins that clients have set
-  // since.
+  // Unpin requests that arrived during startup are replayed below. Clear their flag so that this
+  // happens only once. A second replay could remove pins that clients have set in the meantime.
   for (wire::Missed& missed : undurable_) missed.unpins = false;
   lock.unlock();
   const Nanos next = has_mark ? now + timing.member.join_again : kNever;

@@ -1,12 +1,13 @@
-// Restoration ensures that a node which restarts with old blocks, in a preserved pool or on SSD,
-// serves none that the cluster removed in the meantime:
-//   1. The node holds the restored blocks back, and joins.
-//   2. A master records the node as a member, and sends the clears and removals that it missed.
-//   3. The node applies those, and only then serves and reports the remaining blocks.
-//   4. The node acknowledges each removal once no restart can undo it.
+// A node can restart with its old blocks, in DRAM or on SSD. Clients may have removed some of those
+// blocks while the node was down. Restoration keeps the removed blocks from coming back.
 //
-// Any thread may call the class, but only one at a time may call advance(). It uses no clock or
-// socket: callers pass `now`.
+//   1. The restarted node joins the cluster, but serves no old blocks yet.
+//   2. A master registers the node, and sends the clear and remove requests that the node missed.
+//   3. The node applies them, and then serves and reports the remaining blocks.
+//   4. The node acknowledges each remove request once no restart can undo it.
+//
+// The class is thread-safe, except that calls to advance() must not overlap. The class uses no
+// clock or socket: callers pass `now`.
 #pragma once
 
 #include <set>
@@ -21,29 +22,33 @@ class Restoration {
  public:
   Restoration(Node& node, LogEvent log, Nanos now);
 
-  // Applies the block removals that the node missed while offline. Returns true if the caller
-  // should now run advance().
+  // Applies the remove and unpin requests that the node missed while offline. Returns true if the
+  // caller should now run advance(), which makes the changes durable.
   bool on_missed(std::span<const wire::Missed> missed, Nanos now);
-  // Handles a master's reply, and returns true if the caller should now run advance(). `caught_up`
-  // means that the master has sent every namespace clear and block removal that the node missed.
+  // Handles a master's reply. `caught_up` means that the master has sent every clear and remove
+  // request that the node missed while offline. Returns true if the caller should now run
+  // advance(), which starts serving the node's old blocks.
   bool on_reply(bool caught_up, const Address& master, Nanos now);
-  // Notes whether the master has persisted this node's membership and its StaleMark
-  // (node/stale_mark.h). Call this before on_reply(). Returns true if the caller should now run
-  // advance().
+  // Handles a master's confirmation that it has durably registered this node. The reply may also
+  // confirm a request to wipe the node's disks at its next restart. Call this before on_reply().
+  // Returns true if there is new work for advance().
   bool on_registered(const wire::Reported& reply, Nanos now);
-  // Fills in the membership ids of a Join request. They show a master that the node has been in
-  // this cluster before, even if the master has since erased the node's record.
+  // Adds the id of the node's last cluster to the join request. A master can then tell a returning
+  // node from a new one, even after dropping that node from its list.
   void describe(wire::Join* join, Nanos now) const;
-  // Returns the id of the StaleMark to report, or zero. A StaleMark asks the masters to have this
-  // node's disks emptied at its next restart (node/stale_mark.h). It does not affect the running
-  // process.
+  // If the SSD journal falls behind, a crash could bring removed blocks back. The node then asks
+  // the masters to have its disks wiped at its next restart, but not before (node/stale_mark.h).
+  // Returns the id of that request, or zero if there is none.
   uint64_t stale_mark();
-  // Does the pending work, which may block on the SSD. Returns when to call it again.
+  // Starts serving the node's old blocks once a master allows it, and makes block deletions
+  // durable. This may wait for the SSD. Returns the time at which to call it again.
   Nanos advance(Nanos now);
 
-  // Records the ids of disks that a master has found to be outdated clones. The node must stop.
+  // A master has rejected these disks as old snapshots, which could bring removed blocks back. This
+  // function records them. The node must then stop.
   void on_outdated(std::span<const uint64_t> disks);
-  // Returns the disks that a master has found to be outdated clones, as indices into Tier::ids().
+  // Returns the disks that a master rejected because they were restored from an old snapshot. The
+  // values are indices into Tier::ids().
   std::vector<size_t> outdated_disks() const;
 
   bool is_durable(uint64_t missed) const;
@@ -57,13 +62,13 @@ class Restoration {
   const LogEvent log_;
   const Nanos pool_expires_;
   std::atomic<bool> caught_up_{false};
-  // round_ is the first round of reports that includes the restored blocks.
+  // The node's reports to the masters are numbered. `round_` is the number of the first report that
+  // covers all restored blocks.
   std::atomic<uint64_t> round_{0};
   std::atomic<bool> is_reported_;
-  mutable std::mutex mutex_;
-  // mutex_ guards the fields below.
-  // durable_ has an entry for each deferred block removal that the node has applied. The value is
-  // true once the removal would survive a crash.
+  mutable std::mutex mutex_;  // mutex_ guards the fields below.
+  // The masters resend the remove requests that this node missed while offline. `durable_` maps
+  // each request's id to whether its effect would survive a crash.
   std::map<uint64_t, bool> durable_;
   std::vector<wire::Missed> undurable_;
   uint64_t membership_id_ = 0, mark_seen_ = 0;

@@ -152,8 +152,8 @@ std::span<uint8_t> MemoryCursor::next(uint64_t bytes_max) {
   return {start, bytes};
 }
 
-// Returns up to `bytes_max` bytes at the cursor as a strided 2-D array, and advances the cursor. If
-// the data cannot be described that way, the array has 0 rows.
+// Describes up to `bytes_max` bytes at the cursor as a strided 2-D array, and advances past them.
+// A result with 0 rows means that the caller must use next() instead, as for a contiguous block.
 PieceMatrix MemoryCursor::next_matrix(uint64_t bytes_max) {
   PieceMatrix matrix{reinterpret_cast<uint8_t*>(piece_), piece_bytes_, 0, 0, 0, 0};
   if (runs_ == nullptr || used_ > 0 || bytes_max < piece_bytes_) return matrix;
@@ -206,10 +206,10 @@ void zero(const BlockMemory& memory) {
 
 // ---- overlap -----------------------------------------------------------------------------------
 //
-// The overlap check has three steps:
-//   1. Simplify each strided array (Lattice), and split it into sorted lists of ranges (Lane).
-//   2. Sort the lists by start address.
-//   3. Where two lists cover the same addresses, compare their ranges one by one.
+// The code below checks whether strided arrays overlap in memory:
+//   1. Turn each array into one or more sorted lists of address ranges.
+//   2. Sort the lists by their first address.
+//   3. Where one list starts before another ends, compare their ranges one by one.
 
 namespace {
 
@@ -223,15 +223,15 @@ struct Lattice {
   explicit Lattice(Arena* arena) : nested(arena), loose(arena) {}
 
   uint64_t piece_bytes = 0;
-  // With negative strides, the array's lowest address is this many bytes below its base address.
+  // An array with negative strides extends below its base address. `shift` says how far, in bytes.
   uint64_t shift = 0;
-  // `nested` holds the regular dimensions, sorted by stride. As in a C array, each stride steps
-  // over all of the inner dimensions.
+  // `nested` holds the dimensions that are laid out as in a C array, where one row ends before the
+  // next begins. They are sorted by stride, smallest first.
   Dims nested;
-  // The dimensions in `nested` cover an address range of this many bytes.
+  // `nested_reach` is the number of bytes that the `nested` dimensions span, including gaps.
   uint64_t nested_reach = 0;
-  // `loose` holds the dimensions that interleave with others in memory. The overlap check must try
-  // each of their indices.
+  // `loose` holds the dimensions in which a row begins before the previous row has ended. The
+  // overlap check must treat each such row as a separate array.
   Dims loose;
   uint64_t lanes = 1;
   bool repeats = false;  // This flag is set if the strided array is known to overlap itself.
@@ -274,19 +274,19 @@ Lattice make_lattice(const StridedRun& run, Arena* arena) {
   return lattice;
 }
 
-// A Lane is a sequence of disjoint memory ranges ("pieces") in ascending address order. If
-// `lattice` is null, there is only one range, [base, end).
+// A Lane iterates over disjoint memory ranges in ascending address order.
 struct Lane {
-  uintptr_t start;  // `start` is the address of the next piece to visit.
+  uintptr_t start;  // `start` is the address of the next memory range to visit.
   uintptr_t base;
   uintptr_t end;
+  // `lattice` gives the size and strides of the memory ranges. It is null for a single range.
   const Lattice* lattice;
   uint32_t side;
 
   uint64_t piece_bytes() const { return lattice == nullptr ? end - base : lattice->piece_bytes; }
 
-  // Advances to the last piece that begins at or before `address`. Returns the address of the next
-  // piece, if there is one.
+  // Advances to the last memory range that begins at or before `address`. Returns where the
+  // following range begins, if there is one.
   // REQUIRES: address >= start.
   std::optional<uintptr_t> skip_to(uintptr_t address);
 };
@@ -295,15 +295,15 @@ std::optional<uintptr_t> Lane::skip_to(uintptr_t address) {
   if (lattice == nullptr) return std::nullopt;
   const auto& dims = lattice->nested;
   uint64_t rest = address - base;
-  // `after` is the next piece's offset from `base`, or 0 if there is no next piece.
+  // `after` is the offset of the next memory range from `base`, or 0 if there is none.
   uint64_t after = 0;
   start = base;
   for (size_t i = dims.size(); i-- > 0;) {
     const auto stride = static_cast<uint64_t>(dims[i].stride);
     const uint64_t index = std::min(rest / stride, dims[i].count - 1);
     rest -= index * stride;
-    // The next piece is found as in an odometer: increment the innermost index that is not at its
-    // maximum, and reset all faster-moving indices to zero.
+    // Step to the next array element as an odometer does. Increment the innermost index that is
+    // below its maximum, and reset all faster-moving indices to zero.
     if (index + 1 < dims[i].count) after = start - base + (index + 1) * stride;
     start += index * stride;
   }
@@ -342,8 +342,8 @@ class LaneList {
     return true;
   }
 
-  // Returns whether any of the added memory overlaps. If `two_sides` is set, an overlap counts only
-  // between blocks that were added with different `side` arguments.
+  // Returns whether any of the blocks passed to add() overlap. Set `two_sides` to compare two
+  // groups of blocks with each other, ignoring overlaps within a group.
   bool overlap(bool two_sides);
 
  private:
@@ -379,8 +379,8 @@ bool sweep(std::span<Lane> lanes, bool two_sides) {
     Lane& lane = lanes[live - 1];
     if (lane.start < visited_end[two_sides ? 1 - lane.side : 0]) return true;
     if (live == 1) return false;
-    // Skip the ranges that end before any other list of ranges begins, since they cannot overlap
-    // anything.
+    // The overlap check merges sorted lists of memory ranges. A list never overlaps itself, so skip
+    // ahead to where the next range of another list begins.
     const std::optional<uintptr_t> after = lane.skip_to(lanes.front().start);
     uintptr_t& end = visited_end[two_sides ? lane.side : 0];
     end = std::max(end, lane.start + lane.piece_bytes());

@@ -19,17 +19,18 @@ namespace kvstore {
 
 class GpuCall;
 
-// An array may have this many dimensions, as in Python's buffer protocol.
+// The limit on an array's dimensions is the same as in Python's buffer protocol.
 inline constexpr size_t kArrayDimsMax = 64;
 
-// A StridedRun is a strided array whose elements ("pieces") are `piece_bytes` long. The last
-// dimension varies fastest. A contiguous array is represented as one piece with no dimensions.
+// A StridedRun is a strided array, as in NumPy, with the last dimension varying fastest. Each
+// element is a contiguous piece of `piece_bytes` bytes. A fully contiguous array is stored as one
+// big element.
 struct StridedRun {
   struct Dim {
     uint64_t count;  // The count is at least 2, because dimensions of size 1 are dropped.
     int64_t stride;  // The stride is in bytes, and may be zero or negative.
   };
-  uintptr_t base = 0;  // This is the offset of the array's first piece from BlockMemory::origin().
+  uintptr_t base = 0;  // The array's first element is at the address BlockMemory::origin() + base.
   uint64_t piece_bytes = 0;  // For an empty array, `piece_bytes` is 0 and there are no dimensions.
   std::vector<Dim> dims;
 
@@ -59,8 +60,8 @@ class BlockMemory {
   BlockMemory(uintptr_t origin, std::shared_ptr<const Runs> runs);
 
   uint64_t bytes() const { return bytes_; }
-  // Returns the base address of the block's strided arrays. For a contiguous block, that is the
-  // address of its first byte.
+  // Returns the block's base address, to which the offsets in runs() are added. A contiguous block
+  // starts at this address.
   uintptr_t origin() const { return origin_; }
   const Runs* runs() const { return runs_.get(); }
   // Returns whether the block's contiguous pieces are too small to copy efficiently one by one.
@@ -110,8 +111,8 @@ class MemoryCursor {
   const BlockMemory::Runs* runs_;
   uintptr_t origin_;
   size_t run_ = 0;
-  uintptr_t piece_ = 0;  // `piece_` is the address of the current piece.
-  uint64_t used_ = 0;    // `used_` is the cursor's byte offset within the current piece.
+  uintptr_t piece_ = 0;  // `piece_` is the start of the contiguous range that the cursor is in.
+  uint64_t used_ = 0;    // `used_` is the cursor's byte offset within the current contiguous range.
   uint64_t piece_bytes_ = 0;
   // index_[d] is the cursor's index along dimension d of the current strided array.
   std::array<uint64_t, kArrayDimsMax> index_;
@@ -120,8 +121,8 @@ class MemoryCursor {
 // Returns whether any two blocks share a byte, or a block overlaps itself. Such memory is rejected
 // as a copy destination.
 //
-// The overlap check is slow for irregular, interleaved layouts. Beyond about a million sub-arrays,
-// it therefore gives up and conservatively reports an overlap.
+// If an array's rows interleave in memory, the overlap check must examine each row separately.
+// Above about a million such rows, it gives up and reports an overlap to be safe.
 bool any_overlap(std::span<const BlockMemory> blocks);
 // Returns whether `a` and `b` share a byte. Overlaps within `a` or within `b` are ignored.
 bool any_overlap(std::span<const BlockMemory> a, std::span<const BlockMemory> b);

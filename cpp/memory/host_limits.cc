@@ -16,7 +16,7 @@
 namespace kvstore {
 namespace {
 
-// cgroup v1 reports "no limit" as a huge number, so any value from this one up means unlimited.
+// cgroup v1 reports "no limit" as a huge number. Any value of at least kNoLimit means unlimited.
 constexpr uint64_t kNoLimit = uint64_t{1} << 62;
 constexpr unsigned kIdMax = 1 << 16;
 constexpr const char* kNodesFolder = "/sys/devices/system/node/";

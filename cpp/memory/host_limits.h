@@ -19,7 +19,7 @@ std::string id_list_text(const IdList& ids);
 struct MemoryRoom {
   uint64_t available = UINT64_MAX;
   uint64_t limit = UINT64_MAX;
-  // Error messages use this text to say whether the host or a cgroup imposes the limit.
+  // `owner` names the source of the memory limit in error messages, for example "the container".
   std::string owner = "the host";
   std::string describe() const;
 };

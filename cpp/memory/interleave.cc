@@ -25,8 +25,8 @@ std::vector<uint64_t> mask_of(const IdList& ids) {
 struct MemoryPolicy {
   int mode = MPOL_DEFAULT;
   IdList nodes;
-  // Returns whether the NUMA policy binds memory to a set of nodes without interleaving it. vLLM
-  // sets such a policy for an engine that spans two CPU sockets.
+  // Returns true if the policy only says which NUMA nodes to use, so that the pool may still be
+  // interleaved over them. vLLM sets such a policy for an engine that spans two CPU sockets.
   bool only_confines() const {
     constexpr int kPreferredMany = 5;  // Headers before Linux 5.15 lack MPOL_PREFERRED_MANY.
     return mode == MPOL_BIND || mode == kPreferredMany;
@@ -87,7 +87,9 @@ void Interleave::visit(uint32_t frame) const {
   if (visit_.empty()) return;
   const std::vector<uint64_t> mask = mask_of(visit_[frame % visit_.size()]);
   if (syscall(SYS_sched_setaffinity, 0, mask.size() * sizeof mask[0], mask.data()) == 0) return;
-  if (frame >= visit_.size()) return;  // The warning is logged at most once per NUMA node.
+  // The thread could not move to this NUMA node's CPUs. Warn only on the first attempt for each
+  // node.
+  if (frame >= visit_.size()) return;
   add_notice("warning", "the pool is not evenly interleaved over the NUMA nodes " +
                             id_list_text(nodes_) + ": this process may neither set a memory " +
                             "policy nor run on the CPUs of each; give it CAP_SYS_NICE");

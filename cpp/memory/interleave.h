@@ -25,7 +25,8 @@ class Interleave {
   const std::string& describe() const { return description_; }
 
  private:
-  IdList nodes_;  // An empty list leaves page placement to the kernel.
+  // The pool is spread over these NUMA nodes. If the list is empty, the kernel places the pages.
+  IdList nodes_;
   // `visit_` holds the CPUs of each NUMA node, for first-touch placement. It is empty if mbind()
   // works.
   std::vector<IdList> visit_;

@@ -6,8 +6,8 @@
 //   2. Meanwhile its clients still map the shared pool, so that memory is not freed.
 //   3. Memory is still short, so the OOM killer kills another process.
 //
-// The kernel signals a robust futex early in a process's exit. Clients can therefore free a dead
-// node's shared memory before the OOM killer strikes again.
+// When a node is killed, the kernel signals its robust futex before closing its sockets. Clients
+// can then unmap the node's shared memory at once, before the OOM killer picks another victim.
 #pragma once
 
 #include <atomic>

@@ -2,7 +2,8 @@
 // operation writes to a buffer that another one is reading or writing.
 //
 // Threads: the class is thread-safe.
-// Ownership: a Loan refers to the caller's list of blocks, which must outlive it.
+// Ownership: a Loan object keeps a reference to the caller's vector of buffers, so the vector must
+// outlive the object.
 #pragma once
 
 #include <cstdint>
@@ -21,8 +22,8 @@ class Loans {
     ~Loan();
     Loan(const Loan&) = delete;
     Loan& operator=(const Loan&) = delete;
-    // Returns false if another operation in progress uses the same memory, unless both only read
-    // it.
+    // Returns whether this put or get may use its buffers. As with a read-write lock, readers may
+    // share a buffer, but a writer needs exclusive access.
     bool granted() const { return granted_; }
 
    private:

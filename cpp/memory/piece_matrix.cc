@@ -141,8 +141,8 @@ void transpose(const PieceMatrix& matrix, Ours* ours) {
 
 // ---- copying without transposing ----------------------------------------------------------------
 
-// If the template argument `fixed` is nonzero, it is the size of each piece. A constant size lets
-// the compiler inline the copy.
+// Copies the matrix one element at a time. A nonzero `fixed` gives the element size at compile
+// time, which lets the compiler inline the copy.
 template <CopyKind kind, size_t fixed, class Ours>
 void copy_pieces(const PieceMatrix& matrix, Ours* ours) {
   const size_t bytes = fixed > 0 ? fixed : matrix.piece_bytes;

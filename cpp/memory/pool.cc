@@ -175,7 +175,8 @@ void Pool::cut(uint32_t frame, SizeClass size_class) {
   num_open_cells_ += cells;
 }
 
-// Takes `count` free frames, consecutive ones if possible. REQUIRES: num_free_frames_ >= count.
+// Takes `count` free 2 MiB frames, consecutive ones if possible.
+// REQUIRES: num_free_frames_ >= count.
 std::vector<uint32_t> Pool::collect_frames(uint32_t count) {
   std::vector<uint32_t> found;
   found.reserve(count);
@@ -190,7 +191,8 @@ std::vector<uint32_t> Pool::collect_frames(uint32_t count) {
       found.clear();
     }
   }
-  if (found.size() < count) {  // There are not enough consecutive frames, so any will do.
+  // No contiguous free range is long enough, so take free 2 MiB frames from anywhere in the pool.
+  if (found.size() < count) {
     found.clear();
     for (uint32_t frame = 0; found.size() < count; ++frame) {
       if (frames_[frame].kind == FrameKind::kFree) found.push_back(frame);
@@ -241,7 +243,8 @@ void Pool::count_taken(const LargeSlot& large, bool taken) {
 void Pool::break_frame(uint32_t frame) {
   Frame& record = frames_[frame];
   if (record.size_class == kLargeClass) {
-    // The loop ends because destroying the frame's last slot marks the frame as free.
+    // Freed allocations still own parts of this 2 MiB frame. Destroy them one by one. Destroying
+    // the last one marks the frame as free, which ends the loop.
     while (frames_[frame].kind == FrameKind::kCut) {
       const SlotId* const cells = record.cells.get();
       break_large(*std::find_if(cells, cells + cells_per_frame(kLargeClass),
@@ -267,8 +270,8 @@ uint64_t Pool::free_cells() const {
   return frames * cells_per_frame(kLargeClass) + num_open_cells_ + num_kept_cells_;
 }
 
-// Extends a large block's allocation by up to `most` adjacent 8 KiB cells, and returns how many it
-// added. The search within `frame` is first-fit, and falls back to the longest free range.
+// Gives a large block up to `most` adjacent 8 KiB cells from `frame`, and returns their number. It
+// uses the first gap that is big enough, or else the longest gap.
 uint32_t Pool::give_run(uint32_t frame, uint32_t most, SlotId slot, LargeSlot* large) {
   Frame& record = frames_[frame];
   const uint32_t end = cells_per_frame(kLargeClass);
@@ -326,8 +329,8 @@ void Pool::unlist_large(SlotId slot) {
 
 // ---- take, commit, free ------------------------------------------------------------------------
 
-// Creates a new slot in the unused part of the size class's current slab. The slot is not put on a
-// free list.
+// Allocates space for one block from the unused end of the size class's current slab. The space is
+// not put on a free list.
 SlotId Pool::carve(SizeClass size_class) {
   uint32_t& frame = carving_[size_class];
   Frame& record = frames_[frame];
@@ -390,8 +393,8 @@ std::optional<SlotId> Pool::take_large(uint32_t cells) {
   return slot;
 }
 
-// Returns whether a small block should use memory meant for large blocks. In a fragmented pool,
-// that wastes less than giving a rare block size its own 2 MiB frame.
+// Returns whether to store a small block among the large blocks. Each small size normally gets its
+// own 2 MiB slab. With many rare sizes, nearly empty slabs would waste much of the pool.
 bool Pool::borrows(SizeClass size_class) const {
   constexpr size_t kBegunShare = 4, kBegunMin = 3;
   if (size_class == kLargeClass || free_small_[size_class].size > 0 ||
@@ -416,8 +419,8 @@ Pool::Taken Pool::grant(SlotId slot, uint64_t bytes) {
   slots_[slot].entry = kNoEntry;
   taken_bytes_ += slot_bytes(slot);
   ++num_taken_;
-  // Advance the slot's generation to invalidate old references to it. Adding 2 keeps the value odd,
-  // which tells readers that the block is not complete yet.
+  // The generation counter works like a seqlock: an odd value means "not readable". Adding 2
+  // invalidates old references to this memory, and keeps the value odd while the block is written.
   const uint64_t generation = segment_.header(slot).generation.load(std::memory_order_relaxed) + 2;
   segment_.header(slot).generation.store(generation, std::memory_order_release);
   return Taken{slot, generation, first_extents(slot, bytes)};

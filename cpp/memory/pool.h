@@ -10,12 +10,12 @@
 // take() allocates a slot, commit() marks its block as fully written, and free() puts the slot on
 // the free list for its size.
 //
-// Each slot has a generation counter, as in a seqlock. It is even only while the slot holds a
-// committed block.
+// Each allocation has a generation counter, as in a seqlock. An even value means that the memory
+// holds a fully written block. At all other times the value is odd.
 //
 // Threads: the class is thread-safe. Its mutex is the innermost lock.
 // Ownership: the pool owns only its tables. The Segment owns the memory.
-// Invariants: a cell belongs to at most one slot, which audit() checks.
+// Invariants: allocations never overlap, which audit() checks.
 #pragma once
 
 #include <array>
@@ -40,8 +40,9 @@ inline constexpr SlotId kNoSlot = UINT32_MAX;
 inline constexpr uint32_t kNoFrame = UINT32_MAX;
 inline constexpr uint32_t kSlotsPerFrameMax = 32768;
 
-// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. With eight size
-// classes per power of two, at most a ninth of a cell is wasted.
+// A block of up to 128 KiB takes one fixed-size cell, as in a slab allocator. There are eight size
+// classes per power of two, so padding wastes at most about a ninth of a cell. Tiny blocks can
+// waste more, because cell sizes are multiples of 64 bytes.
 //
 // A block above 128 KiB is stored in 8 KiB cells that need not be adjacent, so large blocks waste
 // little memory and cannot fragment the pool.
@@ -62,13 +63,13 @@ Shape shape_of(uint64_t bytes);
 // Returns the allocation that a block of `bytes` needs in the given size class.
 Shape shape_in(SizeClass size_class, uint64_t bytes);
 uint64_t shape_bytes(const Shape& shape);
-// Returns how many blocks of this shape fit into the given number of empty frames.
+// Returns how many blocks of the given size fit into `frames` * 2 MiB of empty memory.
 uint64_t slots_in(uint64_t frames, const Shape& shape);
-// Returns how many frames are needed for the given number of blocks of this shape.
+// Returns how many 2 MiB frames are needed to hold `slots` blocks of the given size.
 uint64_t frames_for(uint64_t slots, const Shape& shape);
 
-// An EntryRef identifies an entry in the node's block table. The high bits are the lock stripe, and
-// the low kEntryBits bits are the index within that stripe.
+// An EntryRef identifies an entry in the node's block table, which has 64 partitions. The high bits
+// select the partition, and the low kEntryBits bits are the index within it.
 using EntryRef = uint32_t;
 inline constexpr EntryRef kNoEntry = UINT32_MAX;
 inline constexpr unsigned kEntryBits = 24;
@@ -76,10 +77,10 @@ inline constexpr uint32_t kEntryMask = (1U << kEntryBits) - 1;
 
 struct PoolUsage {
   uint64_t capacity_bytes = 0;  // The capacity counts only memory that has been faulted in.
-  uint64_t free_bytes = 0;      // Free memory includes the unused space within each size class.
-  uint64_t taken_bytes = 0;     // This is the total size of all allocated slots, including padding.
+  uint64_t free_bytes = 0;      // `free_bytes` includes the gaps in partly used slabs.
+  uint64_t taken_bytes = 0;     // `taken_bytes` is the allocated memory, including padding.
   uint32_t free_frames = 0;
-  // `largest_free_run` is the largest number of consecutive free frames.
+  // `largest_free_run` is the length of the longest contiguous free range, in 2 MiB frames.
   uint32_t largest_free_run = 0;
   // `slots` counts the allocations, including those whose block is still being written.
   uint64_t slots = 0;
@@ -104,16 +105,17 @@ class Pool {
   // `use` callback, which runs under the pool's lock.
   void take_each(std::span<const uint64_t> lengths, const std::function<void(size_t, Taken)>& use);
   std::optional<Taken> take_in(SizeClass size_class, uint64_t bytes);
-  // Marks a slot as fully written, and fills in its header. Returns the slot's size class.
+  // Marks the block in `slot` as fully written, and fills in its header. Returns its size class.
   // REQUIRES: the slot is allocated, and not committed yet.
   SizeClass commit(SlotId slot, const BlockKey& key, uint64_t length, uint32_t content_id,
                    EntryRef entry);
   // REQUIRES: the slot is allocated. It need not be committed.
   void free(SlotId slot);
 
+  // Returns the memory ranges that hold the first `length` bytes of the block in `slot`.
   // REQUIRES: the slot stays allocated during the call.
   Extents extents(SlotId slot, uint64_t length) const;
-  // Returns how many more blocks of this shape fit without eviction, up to `most`.
+  // Returns how many more blocks of the given size fit without eviction, up to `most`.
   uint64_t free_slots(const Shape& shape, uint64_t most) const;
 
   // An Occupant is a block that must be evicted to free a given 2 MiB frame.
@@ -123,8 +125,8 @@ class Pool {
     EntryRef entry;
   };
   std::vector<Occupant> occupants(uint32_t frame) const;
-  // Returns the frames that the slot occupies. The result is only a hint, because the slot may have
-  // been freed or reused since the caller saw it.
+  // Returns the 2 MiB frames that hold the block in `slot`. The result is only a hint, because
+  // another thread may have freed the block in the meantime.
   std::vector<uint32_t> frames_of(SlotId slot) const;
 
   // ---- warm restart (pool_adoption.cc)
@@ -142,18 +144,18 @@ class Pool {
   std::optional<SlotId> adopt(const Place& place);
 
   // ---- compaction (pool_compaction.cc)
-  // This array measures fragmentation. For each size class, it holds the free bytes that only that
-  // class can use.
+  // A gap in a partly used slab can only hold blocks of that slab's size class. This array has the
+  // total bytes in such gaps for each size class.
   using Holes = std::array<uint64_t, kLargeClass + 1>;
   Holes holes() const;
-  // Returns a few partly used frames of the size class, emptiest first.
+  // Returns candidates for compaction: a few partly used 2 MiB frames, emptiest first.
   std::vector<uint32_t> frames_with_holes(SizeClass size_class) const;
-  // Reserves all free space in a 2 MiB frame, so that no new block lands there while compaction
-  // empties it.
+  // Allocates all free space in a 2 MiB frame, so that no new block lands there while compaction
+  // empties the frame. Returns the placeholder allocations.
   std::vector<SlotId> take_holes(uint32_t frame, SizeClass size_class);
 
   uint32_t num_frames() const { return static_cast<uint32_t>(frames_.size()); }
-  uint32_t free_frames() const;  // Counts only the frames that belong to no size class.
+  uint32_t free_frames() const;  // Counts the 2 MiB frames that no size class has claimed.
   uint64_t taken_bytes() const;
   uint64_t capacity_bytes() const;
   PoolUsage usage() const;
@@ -170,11 +172,13 @@ class Pool {
   struct Frame {
     FrameKind kind = FrameKind::kAbsent;
     SizeClass size_class = kLargeClass;
-    // `num_owned` counts the cells that are in use or on a free list. For small blocks, cells are
-    // handed out in address order.
+    // A 2 MiB frame is divided into equal cells. `num_owned` counts those that are in use or on a
+    // free list. For small blocks, these are always the first cells of the frame.
     uint32_t num_owned = 0;
-    uint32_t num_taken = 0;           // `num_taken` counts the cells that are in use.
-    std::unique_ptr<SlotId[]> cells;  // cells[i] is the slot that owns cell i, or kNoSlot.
+    uint32_t num_taken = 0;  // `num_taken` counts the cells that are in use.
+    // A 2 MiB frame is divided into equal cells. cells[i] is the allocation that owns cell i, or
+    // kNoSlot.
+    std::unique_ptr<SlotId[]> cells;
     Neighbours idle;
     Neighbours open;
   };
@@ -195,8 +199,9 @@ class Pool {
   static_assert(sizeof(Slot) == 16);
   struct LargeSlot {
     uint32_t cells = 0;
-    Extents extents;  // Adjacent cells are merged into one extent.
-    // If a small block uses this large allocation, `borrower` is that block's size class.
+    Extents extents;  // `extents` lists the block's memory ranges. Adjacent ranges are merged.
+    // A small block is sometimes stored in memory meant for large blocks. `borrower` is the size
+    // class that the block would normally use.
     SizeClass borrower = kLargeClass;
   };
   struct FreeList {
@@ -243,27 +248,29 @@ class Pool {
   mutable std::mutex mutex_;
   // mutex_ guards the members below.
   std::vector<Frame> frames_;
-  std::vector<uint64_t> free_bits_;  // This bitmap has a set bit for each free frame.
+  std::vector<uint64_t> free_bits_;  // This bitmap has a set bit for each free 2 MiB frame.
   uint32_t num_free_frames_ = 0;
   uint32_t num_populated_ = 0;
-  size_t free_hint_ = 0;          // The search for a free frame starts at this word of free_bits_.
-  FrameList idle_{&Frame::idle};  // These frames are empty, but still assigned to a size class.
+  size_t free_hint_ = 0;  // The search for free memory starts at free_bits_[free_hint_].
+  // `idle_` lists the 2 MiB frames that are empty, but still assigned to a size class.
+  FrameList idle_{&Frame::idle};
   uint32_t num_idle_of_[kNumClasses + 1] = {};
   // These 2 MiB frames hold large blocks, and have space left.
   FrameList open_{&Frame::open};
   uint64_t num_open_cells_ = 0;
-  // This is the total size of the free_large_ lists, in units of 8 KiB.
+  // When a large block is freed, its allocation is kept for reuse. `num_kept_cells_` is the total
+  // size of those allocations, in units of 8 KiB.
   uint64_t num_kept_cells_ = 0;
   std::vector<Slot> slots_;
   std::vector<SlotId> vacant_slots_;
   FreeList free_small_[kNumClasses];
   // carving_[c] is the 2 MiB frame that size class c is currently filling, or kNoFrame.
   uint32_t carving_[kNumClasses];
-  // Free slots for large blocks are kept in one list per size. The key is the size in cells.
+  // Large blocks have one free list per size. The map's key is the size in units of 8 KiB.
   std::map<uint32_t, FreeList> free_large_;
   std::unordered_map<SlotId, LargeSlot> large_;
-  // Small blocks may borrow memory meant for large blocks. This array holds the amount that each
-  // size class has borrowed, in units of 8 KiB.
+  // A small block is sometimes stored in memory meant for large blocks. num_borrowed_[c] is how
+  // much of that memory size class c uses, in units of 8 KiB.
   uint64_t num_borrowed_[kLargeClass + 1] = {};
   uint64_t taken_bytes_ = 0;
   uint64_t num_taken_ = 0;
