@@ -34,7 +34,7 @@ Handshake Handshaker::open(const Previous& previous, const Deadline& wait, Failu
     const uint64_t turn = masters ? master_turn_.load() : path_turn_;
     Handshake opened = open_at(all[turn % all.size()], previous, share, failure);
     if (opened.control != nullptr) {
-      // Working addresses are sorted to the front, so the next handshake starts at index 0.
+      // Start the next handshake at the top of the address list, where working addresses are put.
       if (opened.control->welcome().paths.size() > 1) path_turn_ = 0;
       return opened;
     }
@@ -80,8 +80,9 @@ Handshake Handshaker::open_at(const Address& address, const Previous& previous,
   return {};
 }
 
-// Switches to the node's unix socket, which shared memory requires. Returns false after a temporary
-// failure, such as a timeout, so that the caller retries instead of settling for TCP.
+// Tries to switch to the node's unix socket, which shared memory requires. If that fails, the
+// session normally stays on TCP. Returns false if the caller should retry the handshake instead,
+// for example after a timeout on a socket that has worked before.
 bool Handshaker::move_to_unix_socket(Handshake* opened, const Previous& previous,
                                      const Deadline& wait, Failure* failure) const {
   Address near;
@@ -145,8 +146,8 @@ std::unique_ptr<Link> Handshaker::open_control(Link::DialOptions wanted, const D
   return Link::open(wanted, wait, failure);
 }
 
-// Only the first handshake waits for a UCX path. After a reconnection, blocks go over TCP until a
-// path is up.
+// Sets up block transfers over UCX. Only the first handshake may wait for UCX to connect. After a
+// reconnection, blocks go over TCP until UCX is ready.
 bool Handshaker::open_remote_memory(Handshake* opened, const Previous& previous,
                                     const Deadline& wait, Failure* failure) const {
   opened->remote_memory = RemoteMemory::open(

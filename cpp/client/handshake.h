@@ -25,7 +25,8 @@ class Handshaker {
   // Previous holds what a session remembers from its last handshake.
   struct Previous {
     Id session;
-    uint64_t epoch = 0;           // The epoch is zero before the first handshake.
+    // `epoch` is the id of the server process. It is zero before the first handshake.
+    uint64_t epoch = 0;
     std::vector<Address> proven;  // `proven` lists the node's addresses that have worked before.
     Home home;
   };

@@ -1,8 +1,9 @@
 // Health is the client's circuit breaker for one node or master.
 //
-//   1. When a call times out, the server is "late". Matches skip it, and other calls wait for it.
-//   2. If it stays silent for the usual call timeout, the circuit opens and all calls fail at once.
-//   3. When it answers a probe, it is up again.
+// A server that stops answering goes through these states:
+//   1. kLate: a call has timed out. Prefix lookups skip the server, but other calls still wait.
+//   2. kCircuitOpen: the silence has lasted for the full call timeout. All calls fail at once.
+//   3. kUp: the server has answered again.
 //
 // A failed handshake marks the server as down, and is retried with exponential backoff.
 // Threads: the class is not thread-safe. It reads no clock; callers pass `now`.
@@ -46,8 +47,8 @@ class Health {
              : failure.io == Io::kTimedOut ? Cause::kNoAnswer
                                            : Cause::kLost;
     error_ = failure.text();
-    // Any failure other than a timeout means that the server is down, so stop treating it as merely
-    // slow.
+    // A refused or lost connection shows that the server is down rather than slow. on_answer()
+    // clears the earlier timeout, so that state() returns kDown.
     if (failure.io != Io::kTimedOut) on_answer();
   }
   // Records a timeout. Returns false if the server was already marked as unresponsive.
@@ -59,7 +60,8 @@ class Health {
     error_ = server_ + ": no answer in time; no requests are sent until it answers";
     return true;
   }
-  // Returns true for the first probe since the server stopped answering.
+  // Records an attempt to reach a server that has stopped answering. Returns true for the first
+  // attempt.
   bool on_probe() { return !std::exchange(probed_, true); }
   void on_answer() { silent_since_ = 0; }
   void on_other_master() { silent_since_ = next_try_ = 0; }

@@ -54,8 +54,8 @@ std::unique_ptr<Link> Link::open(const DialOptions& wanted, const Deadline& wait
   if (failure->io == Io::kRefused) {
     failure->detail = link->refusal_;
     failure->why = link->why_;
-    // A server refuses all tenant tokens until it has loaded the list of revoked tokens. That
-    // refusal is temporary, so report it as a lost connection, which is retried.
+    // A server that has just started does not know yet which tokens are revoked, so it refuses
+    // every tenant. Report this as a lost connection, so that the client tries again.
     if (link->why_ == wire::Why::kStopping && !wire::tenant_in(wanted.token.get().current).empty())
       failure->io = Io::kLost;
   } else {
@@ -187,8 +187,8 @@ bool Link::stalled() {
   if (now - looked_at_ < kIoSlice / 2) return false;
   looked_at_ = now;
   const Delivery delivery = delivery_of(socket_.fd());
-  // A ping tells the node which replies have arrived. Do not confirm the latest reply if its
-  // payload may still be in transit.
+  // A ping tells the node which replies have arrived, so that it can release their resources. Leave
+  // out the latest reply if it has a payload, which may still be in transit.
   if (delivery.drained && may_ping_ && delivery.quiet >= kIoSlice / 2)
     ping(header_.payload_bytes > 0 ? heard_ - 1 : heard_);
   // Add 10 ms, because the kernel measures the idle time in ticks of up to that length.

@@ -28,8 +28,9 @@ std::string shown(std::string text);
 struct Failure {
   Io io = Io::kDone;
   bool nobody_listens = false;
-  wire::Why why{};     // If the server refused the connection, this is its reason.
-  std::string peer{};  // `peer` is the server's address, or empty if `detail` includes it.
+  wire::Why why{};  // If the server refused the connection, this is its reason.
+  // `peer` is the server's address. It is empty if the error text already names the server.
+  std::string peer{};
   std::string detail{};
   std::string text() const { return peer.empty() ? detail : peer + ": " + detail; }
   bool is_refusal(wire::Why kind) const { return io == Io::kRefused && why == kind; }
@@ -40,9 +41,9 @@ class Link final : StallWatch {
   struct DialOptions {
     Address address;
     Token token;
-    wire::Hello hello;  // open() fills in the nonce.
-    // If not zero, this is the expected id of the server process. Connecting to any other process
-    // fails with kRefused.
+    wire::Hello hello;  // Leave hello.nonce unset, because open() generates it.
+    // `only_epoch` is the id of the server process that the caller expects. If another process
+    // answers, open() fails with kRefused. Zero accepts any process.
     uint64_t only_epoch = 0;
     // `stall` is the timeout for connecting and for each TCP acknowledgement.
     Nanos stall = 0;
@@ -71,20 +72,22 @@ class Link final : StallWatch {
   Nanos silent_since() const { return unanswered_ ? moved_at_ : 0; }
 
   // ---- connections to a node with several network paths
-  // Assigns the connection to a path, and reports the path's number to the node.
+  // Records which network path this connection uses, and tells the node that the path works. The
+  // node knows the path as `number`, an index into its list of addresses.
   void take_path(size_t path, uint8_t number);
   size_t path() const { return path_; }
   // Makes sends and receives fail with kLost if no TCP acknowledgement arrives within the `stall`
   // timeout. Zero disables the check.
   void watch(Nanos stall) { stall_ = stall; }
   bool has_stalled() const { return has_stalled_; }
-  // Checks an idle connection without blocking. The first call sends a ping, and a later call
-  // returns true if that ping is still unacknowledged.
+  // Returns whether an idle connection has stopped working. It never blocks: one call sends a ping,
+  // and a later call checks for the TCP acknowledgement.
   bool idle_and_stalled(Nanos stall);
   uint64_t said() const { return said_; }
   wire::Sever severing() const { return {welcome_.connection, heard_}; }
-  // Sends a ping that confirms all replies received so far, including their payloads.
-  // REQUIRES: no message is half sent, and the socket's buffer has room.
+  // Tells the node that all replies so far have arrived in full, so it can free what it kept for
+  // them.
+  // REQUIRES: the previous message has been sent completely, and the socket's buffer has room.
   void ping() { ping(heard_); }
 
   // ---- sending requests and receiving replies

@@ -1,16 +1,19 @@
-// When a put appends blocks to a stored prefix, LongPrefixes marks that prefix as used on every
-// node that holds part of it. Otherwise the prefix would be evicted first, and the new blocks would
-// be useless.
+// When a put appends blocks to a stored prefix, LongPrefixes marks that prefix as recently used on
+// every node that holds part of it. Otherwise LRU would evict the prefix before the new blocks,
+// which are useless without it.
 //
-//   1. On the first append to a long prompt, the client sends the prefix's keys to their nodes.
-//      Each node caches the key list under an id (node/registered_prefixes.h).
-//   2. The next put that extends the prompt sends each node only that id.
-//   3. If a node no longer knows the id, or the cached locations have expired, the client repeats
-//      step 1.
+// A long prefix has many keys, so the client avoids sending them with every put:
+//   1. The first put sends the keys, and each node caches them under an id.
+//   2. Later puts send only that id (see node/registered_prefixes.h).
 //
-// Prefix ids are used only for long prompts, and only if all servers have wire version 4. Otherwise
-// every put sends all the prefix's keys.
-// Threads: all methods are thread-safe. One put owns a LongPrefix from touch_long() to keep().
+// The client sends a prefix's keys again if a node has forgotten them. It also does so when its own
+// cache of the blocks' locations expires.
+//
+// If a prefix is short, every put simply sends all its keys. The same happens if any server is
+// older than wire version 4.
+//
+// Threads: all methods are thread-safe. A put has exclusive use of the LongPrefix that touch_long()
+// returns, until it hands that object back with keep().
 #pragma once
 
 #include <map>
@@ -32,7 +35,7 @@ class LongPrefixes {
   using MemberPtr = typename Map::MemberPtr;
   struct LongPrefix {
     struct Holder {
-      uint64_t id = 0;    // `id` names the list of prefix keys that the node has cached.
+      uint64_t id = 0;    // The node has cached the prefix's keys under this id.
       size_t blocks = 0;  // `blocks` counts the prefix's blocks on this node.
       bool took_last_put = false;
     };
@@ -44,7 +47,7 @@ class LongPrefixes {
       const auto found = holders.find(member);
       return found == holders.end() ? Holder() : found->second;
     }
-    // Updates a node's block count and prefix id after a put to that node.
+    // Records that a put has extended the prefix on this node. The longer prefix has a new id.
     void on_put(const MemberPtr& member, const PutRequest& part, std::span<const Status> statuses) {
       const auto held = static_cast<size_t>(std::ranges::count_if(statuses, is_held));
       if (held > 0 || holders.contains(member))
@@ -54,21 +57,21 @@ class LongPrefixes {
 
   explicit LongPrefixes(Map& map) : map_(map) {}
 
-  // Marks the prefix that a put appends to as recently used. Does nothing and returns nullopt if
-  // the prefix has fewer than kLongChainBlocks blocks.
+  // A put appends blocks to a prefix, and this method marks that prefix as recently used. It does
+  // nothing and returns nullopt if the prefix is short, or a server is older than wire version 4.
   std::optional<LongPrefix> touch_long(const PutRequest& request, const CallLimits& limits);
-  // Appends keys to the node's cached key list for this prompt, and marks their blocks as used.
-  // Returns which of the blocks the node holds.
+  // Extends a prefix with blocks that are already stored. Their node marks them as used, and caches
+  // their keys for later puts. Returns which of the blocks the node really holds.
   std::vector<bool> add(LongPrefix& prefix, const MemberPtr& member, KeySpan keys, size_t depth,
                         const CallLimits& limits);
   void keep(LongPrefix prefix, const PutRequest& request);
 
-  // Marks a prefix as recently used by sending all its keys to their nodes. `except` is the address
-  // of the node that received the put, which has already marked its blocks.
+  // Marks a prefix as recently used after a put, by sending all its keys to their nodes. Skips the
+  // node at address `except`, where the put itself has already marked the prefix.
   void touch_whole(KeySpan prefix, const std::string& except, const CallLimits& limits);
 
  private:
-  // The prefix cache consists of two maps, each with at most kPrefixesMax entries.
+  // When prefixes_ reaches this size, it replaces older_prefixes_ and starts again empty.
   static constexpr size_t kPrefixesMax = 4096;
 
   static std::vector<size_t> depths_of(KeySpan keys, size_t first = 0) {
@@ -81,8 +84,8 @@ class LongPrefixes {
     return {0, std::move(keys), {depths.begin(), depths.end()}};
   }
 
-  // Makes cached block locations expire sooner, because they may be wrong. Dropping them at once
-  // would force every put to look them up again for as long as a node is down.
+  // Some of the prefix's blocks could not be reached, so look up their locations again soon.
+  // Without a delay, every put would repeat the lookup for as long as a node is down.
   static void doubt(LongPrefix& prefix) {
     prefix.expires = std::min(prefix.expires, monotonic_now() + timing.cluster.location_ttl);
   }
@@ -97,7 +100,8 @@ class LongPrefixes {
 
   Map& map_;
   std::mutex mutex_;
-  // These maps cache recent and older prefixes by chain_id(). mutex_ guards both.
+  // These maps remember which nodes hold each prefix. Using two maps lets keep() drop the older
+  // entries all at once. The key is the prefix's chain_id(), and mutex_ guards both maps.
   std::unordered_map<uint64_t, LongPrefix> prefixes_, older_prefixes_;
 };
 
@@ -151,8 +155,8 @@ template <class Map>
 auto LongPrefixes<Map>::register_prefix(KeySpan prefix, const CallLimits& limits) -> LongPrefix {
   LongPrefix registered{{}, monotonic_now() + timing.cluster.chain_ttl};
   std::vector<size_t> left = depths_of(prefix);
-  // The node with the last block often holds the whole prefix. Trying it first can save looking up
-  // every key on the master.
+  // The node that holds the last block often holds the whole prefix. Send all the keys there first,
+  // and ask the master only about the blocks that this node lacks.
   MemberPtr likely;
   if (map_.master().options().replicas == 1) {
     for (const auto& run : map_.locate(prefix.last(1), true, map_.wait_of(limits)))
@@ -217,8 +221,8 @@ void LongPrefixes<Map>::touch_whole(KeySpan prefix, const std::string& except,
   for (size_t depth = 0; depth < prefix.size(); ++depth)
     cached[map_.cached(prefix[depth])].push_back(depth);
   Parts parts;
-  // With replication, ask the master for all replicas, because the location cache lists only one
-  // node per block.
+  // Every replica of a block must be marked as used. The client caches only one location per block,
+  // so it must ask the master when blocks are replicated.
   if (bool is_whole = true;
       cached.contains(Map::kUnknown) || map_.master().options().replicas > 1) {
     parts = locate_parts(prefix, depths_of(prefix), limits, &is_whole);

@@ -1,8 +1,8 @@
 // MaintenanceThread runs the background work of all of a client's sessions: reconnecting, probing
 // unresponsive nodes, sending pending releases and counters, and filling page tables.
 //
-// It starts one thread per session, up to kThreadsMax. Sessions with unresponsive nodes never
-// occupy all the threads, so frozen nodes cannot delay the work for a healthy one for long.
+// MaintenanceThread starts one thread per session, up to kThreadsMax. Work for unresponsive nodes
+// may block, so one thread is kept free for the healthy nodes.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -19,8 +19,8 @@ namespace kvstore {
 
 class MaintenanceThread {
  public:
-  // A session's maintenance callback returns whether the session is idle, has work left, or has an
-  // unresponsive server.
+  // A session's callback returns kIdle if its work is done, and kPending if work remains. It
+  // returns kSilent if the server is not answering.
   enum class State : uint8_t { kIdle, kPending, kSilent };
 
   ~MaintenanceThread();  // REQUIRES: every session has been removed.

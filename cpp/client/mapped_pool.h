@@ -15,8 +15,8 @@
 
 namespace kvstore {
 
-// Pools are populated and unmapped in small steps, because each step blocks the process's other
-// threads from mapping or allocating memory.
+// While a thread pre-faults or unmaps memory, other threads cannot map or allocate any. The pool is
+// therefore pre-faulted and unmapped in small steps of this size.
 inline constexpr uint64_t kMapStepBytes = uint64_t{2} << 20;
 
 // Returns null on failure.
@@ -24,8 +24,8 @@ void* map_shared(const Descriptor& file, uint64_t bytes, int access);
 void unmap_in_steps(void* mapped, uint64_t bytes);
 
 struct MappedPool {
-  // Returns this process's mapping of the pool, or null with errno set. The pool is mapped again
-  // after a node restart, because the restart may have freed pages that the old mapping had locked.
+  // Returns this process's mapping of the pool, or null with errno set. A restarted node gets a new
+  // mapping, because the restart may have freed memory that was page-locked for the GPU.
   static std::shared_ptr<MappedPool> of(const Descriptor& data, const Descriptor& headers,
                                         uint64_t bytes);
   MappedPool(const Descriptor& data, uint64_t pool_bytes);

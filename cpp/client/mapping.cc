@@ -90,10 +90,12 @@ void Mapping::pin_for(const Device& device) {
 uint64_t Mapping::generation(uint32_t slot) const {
   if (slot >= header_bytes_ / sizeof(SlotHeader)) return 0;
 #ifndef __SANITIZE_THREAD__  // ThreadSanitizer does not support fences.
-  // The caller must finish copying the block before the slot's generation is read to detect reuse.
+  // The caller copies a block, and then calls this method to check that the slot was not reused.
+  // The fence keeps the copy from being reordered after the check.
   std::atomic_thread_fence(std::memory_order_acquire);
 #endif
-  if (pages_unneeded()) return 0;  // The dead node's pages may already have been freed.
+  // A dead node's memory may already have been freed, so the caller cannot trust what it has read.
+  if (pages_unneeded()) return 0;
   return headers_[slot].generation.load(std::memory_order_acquire);
 }
 

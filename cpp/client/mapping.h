@@ -1,12 +1,14 @@
 // Mapping gives a client access to the shared memory of a node on the same host.
 //
-// The pool is mapped twice: read-write for copies, and read-only for zero-copy views. The
-// read-write mapping is pre-faulted only after the first copy, so lookup-only clients do not pay
-// for its page tables.
+// The pool is mapped twice: read-write for copies, and read-only for zero-copy views. Pre-faulting
+// of the read-write mapping starts with the first copy or GPU use. A client that only does lookups
+// therefore pays for no page tables.
+//
+// When a node dies, its clients normally free its memory at once. They keep the memory if the node
+// had marked it as needed, for example for a zero-copy reader (see SegmentTail).
 //
 // Threads: all methods are thread-safe.
-// Ownership: a Mapping owns the mapping of the slot headers, and shares the MappedPool. A dead
-// node's memory is freed at once, unless a client still needs to read it (see SegmentTail).
+// Ownership: a Mapping maps the slot headers itself, but shares its MappedPool with other sessions.
 #pragma once
 
 #include <atomic>
@@ -35,12 +37,13 @@ class Mapping {
   uint8_t* memory() const { return pool_->memory; }
   // Returns the read-only mapping. Writing to it crashes the process.
   uint8_t* for_views() const { return pool_->for_views; }
-  // Records that the mapping is used for copies. Returns true on the first call.
+  // Records that the client copies blocks, which makes the pool worth pre-faulting. Returns true on
+  // the first call.
   bool begin_use() { return !used_.load() && !used_.exchange(true); }
   bool node_ended() const { return watch_ != nullptr && watch_->owner_ended(); }
   uint64_t bytes() const { return pool_->bytes; }
-  // Returns the slot's current generation, or zero if the slot does not exist or its pages may have
-  // been freed.
+  // Returns the slot's generation, a number that changes whenever the slot is reused. Returns zero
+  // if the slot does not exist, or if the node's memory may have been freed.
   uint64_t generation(uint32_t slot) const;
   bool contains(const Extent& extent) const {
     return extent.offset <= bytes() && extent.bytes <= bytes() - extent.offset;

@@ -10,12 +10,13 @@
 namespace kvstore {
 namespace {
 
-constexpr unsigned kRestDoublings = 5;  // The delay between probes grows to 8 s.
+// The delay before a failed network path is retried normally doubles at most five times, to 8 s.
+constexpr unsigned kRestDoublings = 5;
 constexpr uint64_t kMeasuredBytesMin = 128 << 10;
 // A network path of unknown speed is first given this many bytes, to measure it.
 constexpr double kTrialBytes = 512 << 10;
-// A transfer's slices get smaller towards its end. Once a worker has only this many bytes left, it
-// takes them as one slice.
+// Near the end of a transfer, a worker takes only half of its remaining bytes at a time. A
+// remainder of this size or less is too small to halve.
 constexpr double kLastSliceBytes = 1 << 20;
 // Each slice of a transfer is sized to take at most this long, so that little data is held up if a
 // network path slows down.
@@ -134,8 +135,8 @@ void NetworkPaths::aim(size_t path, Link::DialOptions* wanted) const {
   wanted->via = paths_[path].via;
 }
 
-// Returns the index of the path's address, which the node uses to track that address's health.
-// Fallback paths get no index, so that their failures are not blamed on a working address.
+// When a network path fails, the client tells the node which of its addresses was affected. A
+// backup path names no address, so that its failures are not blamed on one that works.
 uint8_t NetworkPaths::number(size_t path) const {
   const std::lock_guard lock(mutex_);
   return paths_[path].is_spare ? wire::kNoPath : paths_[path].number;
@@ -186,7 +187,8 @@ double NetworkPaths::fresh_rate(const NetworkPath& path, Flow flow) {
   return fresh ? path.rate[index_of(flow)] : 0;
 }
 
-// Small calls stay on one path, unless another is more than twice as fast.
+// Returns the `wanted` network path if it is up. Otherwise the client keeps to its usual path, and
+// switches only to one that is more than twice as fast.
 size_t NetworkPaths::pick(std::optional<size_t> wanted) const {
   const std::lock_guard lock(mutex_);
   if (wanted && *wanted < paths_.size() && paths_[*wanted].up) return *wanted;
@@ -281,13 +283,14 @@ NetworkPaths::NetworkPath& NetworkPaths::add_unbound(const Address& address) {
 bool NetworkPaths::fail(size_t path, const std::string& why, bool permanent) {
   const std::lock_guard lock(mutex_);
   const Address address = paths_[path].address;
-  // The fault may be in the node's NIC, which would break every path to this address. Probe the
-  // fallback path to find out whether it still works.
+  // A backup path may lead to the same address. Test it too, because a fault in the node's NIC
+  // would break both paths.
   if (NetworkPath* const spare = unbound(address); spare != nullptr && spare->up && paths_[path].up)
     spare->is_unchecked = true;
   paths_[path].is_unchecked = false;
   if (!rdma_ && !other_is_up(path)) {
-    // Add a fallback path to every address of the node, for the probes to try.
+    // The last working network path has failed. As a last resort, try each of the node's addresses
+    // and let the kernel choose the local NIC.
     for (const Address& other : addresses_) add_unbound(other);
     if (paths_[path].via == Via{}) return false;
     add_unbound(address).up = true;
@@ -315,8 +318,8 @@ void NetworkPaths::works(size_t path, const std::string& nic) {
   NetworkPath& one = paths_[path];
   one.is_unchecked = false;
   if (one.up) return;
-  // The last fallback path stays in use even if it is broken. Another path works now, so probe the
-  // fallback paths to find any broken one.
+  // When all TCP paths fail, one backup path stays marked as up even if it is broken. Now that
+  // there is an alternative, test the backups again.
   for (NetworkPath& other : paths_) other.is_unchecked |= other.is_spare && other.up;
   one.up = true;
   one.proven = true;
@@ -341,8 +344,8 @@ std::vector<size_t> NetworkPaths::due() const {
     if (!paths_[at].up && paths_[at].probe_at <= monotonic_now()) found.push_back(at);
   }
   for (size_t at = 0; at < paths_.size(); ++at) {
-    // Probe the failed paths before the active ones. If an active path then fails its probe, a
-    // recovered path can take over.
+    // Network paths that are in use are tested last. If one fails, its traffic can then move to a
+    // path that has just passed its test.
     if (paths_[at].is_unchecked) found.push_back(at);
   }
   return found;
@@ -399,8 +402,8 @@ Slicer::Slice Slicer::next(size_t worker) {
   double bytes = std::min(kTrialBytes, left / workers);
   if (rate > 0) {
     const double share = left * rate / all;
-    // Stop using a very slow path, because even one more block on it would delay the whole
-    // transfer.
+    // This worker's network path is so slow that even one more block would delay the whole
+    // transfer. Leave the rest to the other workers.
     if (2 * rate < fastest && 2 * share < item_bytes_) return {};
     bytes = std::min(share > kLastSliceBytes ? share / 2 : share, rate * kSliceTime);
   }

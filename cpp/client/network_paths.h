@@ -2,13 +2,15 @@
 // path pairs a local NIC with one of the node's addresses (nic_choice.h). An RDMA path is one local
 // RDMA NIC.
 //
-//   1. A new path is unused until a background probe succeeds. Then it is up.
-//   2. A path that stalls goes down, and "rests" for a backoff period.
+// A network path goes through these states:
+//   1. It starts unused, and comes up once a background test (a probe) succeeds.
+//   2. If it stalls, it goes down for a backoff period.
 //   3. Another successful probe brings it up again.
 //
-// Calls use the working paths whose NICs are nearest to the GPU or CPU. Fallback ("spare") paths
-// are used only while all regular paths are down. The last resort for TCP is the kernel's own
-// routing.
+// Calls use the working network paths whose NICs are nearest to the GPU or CPU. Backup ("spare")
+// paths are used only while all the others are down. For example, TCP falls back to letting the
+// kernel choose the NIC.
+//
 // Threads: all methods but choose_again() are thread-safe. The mutex is last in the lock order.
 #pragma once
 
@@ -26,21 +28,23 @@ enum class Flow : uint8_t { kOut, kIn };
 
 class NetworkPaths {
  public:
-  // Creates the TCP paths. `dialled` is the address of the control connection; its path is known to
-  // work and can be used at once.
+  // Creates the TCP paths to a node. The client is already connected to the address `dialled`, so
+  // the path of that connection can be used at once.
   NetworkPaths(std::string node, const Link& control, const Address& dialled, Home home);
-  // Creates one RDMA path for each NIC. All of them may be down at once, since TCP is the fallback.
+  // Creates one RDMA path for each NIC. If they all go down, transfers fall back to TCP.
   NetworkPaths(std::string node, const std::vector<std::string>& nics, Home home);
 
   size_t size() const;                     // Paths are never removed, so their indices stay valid.
   size_t first() const { return first_; }  // Returns the path that the handshake used.
   void aim(size_t path, Link::DialOptions* wanted) const;
-  uint8_t number(size_t path) const;  // Returns the path's index in the node's address list.
+  // Returns which of the node's addresses this network path leads to, as an index, or kNoPath.
+  uint8_t number(size_t path) const;
   // Periodically reassigns the local NICs to the node's addresses, so that a NIC that has recovered
   // is used again.
   // REQUIRES: only one thread calls this method at a time.
   void choose_again();
-  // Lists the NICs that serve more than one address, for use in a warning.
+  // Lists the local NICs that carry the traffic to several of the node's addresses. The caller puts
+  // the list in a warning.
   std::string shared_nics() const;
   void set_gpu(std::string gpu);
 
@@ -49,8 +53,8 @@ class NetworkPaths {
   bool has_worked(size_t path) const;
   bool has_other(size_t path) const;  // Returns whether any other path is up.
   size_t pick(std::optional<size_t> wanted) const;
-  // Picks the path for the next `bytes` bytes, so that each path's share is proportional to its
-  // rate.
+  // Picks a network path for a transfer of this size. Over many calls, each path gets traffic in
+  // proportion to its speed.
   std::optional<size_t> deal(Flow flow, uint64_t bytes);
   // Returns the paths to split a transfer over: unmeasured paths first, then the fastest.
   std::vector<size_t> for_slices(Flow flow) const;
@@ -60,13 +64,14 @@ class NetworkPaths {
 
   // ---- recording transfers and failures
   void moved(size_t path, Flow flow, uint64_t bytes, Nanos took);
-  // Marks a path as down. Returns false if the path must stay in use because it is the last TCP
-  // fallback. If `permanent` is set, the delay between probes grows to minutes.
+  // Marks a network path as down. Returns false if it stays in use because TCP has nothing else to
+  // fall back on. With `permanent`, the delay between retries can grow to minutes.
   bool fail(size_t path, const std::string& why, bool permanent = false);
   void works(size_t path, const std::string& nic);
   void rename(size_t path, std::string name);
-  std::vector<size_t> due() const;  // Returns the paths that are due for a probe.
-  // Returns the paths that have gone down since the last call.
+  std::vector<size_t> due() const;  // Returns the network paths that should be tested now.
+  // Returns the network paths that were logged as down since the last call, so that the caller can
+  // tell the node.
   std::vector<size_t> take_unreported();
 
   std::vector<PathReport> report() const;
@@ -81,28 +86,29 @@ class NetworkPaths {
     Nearness nearness{};
     Via via{};
     bool is_spare = false;
-    // If set, the path is in use but still needs a probe, for example to check that large packets
-    // get through.
+    // `is_unchecked` is true if the network path is in use but still needs a test. For example,
+    // nothing has shown yet that large packets get through.
     bool is_unchecked = false;
     bool up = false, proven = false, warned = false, unreported = false;
-    // This failure count sets the backoff. It resets after a long healthy period.
+    // `rests` counts this network path's recent failures. The higher it is, the longer the client
+    // waits before a retry. It is reset after a long healthy period.
     unsigned rests = 0;
     Nanos up_since = 0, probe_at = 0;
     uint64_t failures = 0;
-    // The arrays below are indexed by Flow.
+    // Each array below has one entry for sending (Flow::kOut) and one for receiving (Flow::kIn).
     std::array<uint64_t, 2> bytes{};
     std::array<double, 2> rate{};
     std::array<Nanos, 2> measured_at{};
-    // `ahead` says how much more work this path has been given than the least loaded path. Work is
-    // measured in bytes, adjusted for the path's speed.
+    // `ahead` is how many more bytes this network path was given than the least loaded one. For
+    // load balancing, bytes on a slow path count more: double at half the speed, for example.
     std::array<double, 2> ahead{};
   };
   // REQUIRES (all methods below): mutex_ is held.
   void adopt(std::vector<NicChoice> choices);
   // Returns the path to `address` that is not bound to a local NIC, or null.
   NetworkPath* unbound(const Address& address);
-  // Finds or adds a path to `address` that is not bound to a local NIC. A new path serves only as a
-  // fallback.
+  // Returns the network path to `address` on which the kernel chooses the local NIC. If there is
+  // none, adds one as a backup.
   NetworkPath& add_unbound(const Address& address);
   std::vector<size_t> nearest() const;
   bool other_is_up(size_t path) const;
@@ -113,7 +119,8 @@ class NetworkPaths {
   // This random offset makes different clients start on different paths.
   const size_t turn_ = random_id().low >> 1;
   size_t first_ = 0;
-  std::vector<Address> addresses_;  // addresses_ and numbers_ are constant after construction.
+  // addresses_ and numbers_ need no lock, because only the constructor writes them.
+  std::vector<Address> addresses_;
   std::vector<uint8_t> numbers_;
   Nanos choose_at_ = 0;
   mutable std::mutex mutex_;
@@ -123,9 +130,8 @@ class NetworkPaths {
   std::vector<NetworkPath> paths_;
 };
 
-// Slicer divides the blocks of one transfer among workers, each of which uses one path. It sizes
-// slices by the path's rate and the remaining work, so that all workers finish at about the same
-// time.
+// Slicer divides the blocks of one transfer among workers, each of which uses one network path.
+// Workers on faster paths get more blocks, so that all finish at about the same time.
 // Threads: next() is thread-safe.
 class Slicer {
  public:
@@ -135,7 +141,8 @@ class Slicer {
   struct Slice {
     size_t first = 0, count = 0;
   };
-  Slice next(size_t worker);  // Returns the worker's next slice, or an empty one when it is done.
+  // Returns the blocks that the worker should transfer next. An empty result tells it to stop.
+  Slice next(size_t worker);
 
  private:
   const NetworkPaths& paths_;

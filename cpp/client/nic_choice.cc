@@ -11,8 +11,8 @@ namespace {
 
 struct Pairing {
   NicChoice choice;
-  // The affinity counts the leading bits that the two IP addresses share. In a rail-optimised
-  // fabric, NICs on the same rail have similar addresses.
+  // NICs on the same rail of a GPU network have similar IP addresses. `affinity` measures that
+  // similarity: it counts the leading subnet bits that the local and remote addresses share.
   unsigned affinity = 0;
 };
 
@@ -68,8 +68,8 @@ std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Hom
       left.push_back(std::move(one));
     }
   }
-  // Prefer the NIC that the kernel would choose. If the kernel uses one NIC for several of the
-  // node's addresses, ignore its choice, so that traffic is spread over the NICs.
+  // Prefer the least used NIC, to spread the traffic. On a tie, prefer a NIC that the user listed,
+  // and then the kernel's choice. That choice counts less if it is the same for several addresses.
   const auto rank = [&](const Pairing& one) {
     const auto& [address, via, nic, is_usual] = one.choice;
     return std::tuple(num_chosen[nic], !home.chooses(nic), !(is_usual && num_usual[nic] == 1),

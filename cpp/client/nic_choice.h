@@ -1,9 +1,12 @@
 // choose_nics() pairs the NICs of this host with the addresses of a node.
 //
-// A local NIC can reach an address if the kernel has a route through that NIC (by destination or
-// source address), or if both are in one subnet. Every address gets a NIC, and every NIC that the
-// user listed gets an address. Addresses share a NIC only if no unused NIC can reach them.
-// Threads: any thread may call it. Every call queries the kernel; nothing is cached.
+// Each of the node's addresses is paired with a local NIC that can reach it, preferably an unused
+// one. Every NIC that the user listed is also paired with an address, if it can reach one.
+//
+// A local NIC can reach the addresses in its own subnet. It can also reach any address that the
+// kernel routes through it, including by source-based routing.
+//
+// Threads: choose_nics() is thread-safe. Every call queries the kernel; nothing is cached.
 #pragma once
 
 #include "client/topology.h"
@@ -17,7 +20,7 @@ struct NicChoice {
   std::string nic{};     // `nic` is the name of the local NIC.
   bool is_usual = true;  // is_usual is true if the kernel would use this NIC by default.
 };
-// Returns the chosen pairs, sorted by address index.
+// Chooses local NICs for the node's addresses. The result is in the order of `addresses`.
 std::vector<NicChoice> choose_nics(std::span<const Address> addresses, const Home& home);
 
 }  // namespace kvstore

@@ -43,7 +43,7 @@ DataPath::DataPath(NodeClient& client) : client_(client), session_(client.sessio
 void NodeClient::end() {
   if (ended_.exchange(true)) return;
   session_->leave(views_.load() > 0);
-  // Open zero-copy views still need the session. It then ends when the last view is released.
+  // Open zero-copy views still need the session. In that case, releasing the last view ends it.
   if (views_.load() == 0) session_->end();
 }
 
@@ -94,8 +94,8 @@ Deadline NodeClient::reply_wait(const CallLimits& limits) const {
   return {session_->default_wait().deadline, limits.cancelled};
 }
 
-// Chooses the data path for the blocks. A direct GPU transfer never falls back to TCP in mid-call,
-// because TCP cannot access GPU memory.
+// Chooses between shared memory and the network for these blocks. TCP cannot access GPU memory. A
+// GPU transfer therefore stays on shared memory, even if the session has just switched to TCP.
 DataPath& NodeClient::path_for(const Memories& blocks) const {
   const bool direct = gpu_of(blocks) != nullptr && session_->options().path != PathKind::kUcx;
   return direct ? *shm_path_ : path();
@@ -104,7 +104,7 @@ DataPath& NodeClient::path_for(const Memories& blocks) const {
 bool NodeClient::must_stage(const Memories& blocks, ByteRange range) {
   const GpuCall* const call = gpu_of(blocks);
   if (call == nullptr) return false;
-  // Repeat the application's use_gpu() call, in case this node joined the cluster after it.
+  // This node may have joined the cluster after the application called use_gpu(), so call it again.
   use_gpu(call->device());
   return !path().takes_gpu(call->device(), range);
 }
@@ -155,8 +155,8 @@ PutOutcome NodeClient::put(const PutRequest& request, const Memories& blocks,
                                 : put_from_gpu(*this, request, blocks, limits);
 }
 
-// GPU blocks that need staging are copied to host memory in one piece. The buffer stays small,
-// because a write covers only one layer of one engine step.
+// If GPU blocks cannot be sent directly, they are all copied to one host buffer first. That buffer
+// stays small, because a write covers only one layer of one engine step.
 Status NodeClient::write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                          const CallLimits& limits) {
   const auto write = [&](size_t, const Memories& from) {
@@ -179,11 +179,12 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   PutOutcome outcome = put_inline(request, blocks, limits);
   const auto left = std::ranges::find(outcome.statuses, Status::kOutOfSpace);
   if (left == outcome.statuses.end() || !limits.waits) return outcome;
-  // A single-message Put never waits for space, so blocks that did not fit are retried with
-  // separate reserve, write and commit steps.
+  // Some blocks did not fit, and the caller is willing to wait for space. The node never waits on a
+  // Put message, so retry those blocks with separate reserve, write and commit requests.
   const auto first = static_cast<size_t>(left - outcome.statuses.begin());
   PutRequest again = slice(request, first, blocks.size());
-  // The retry's prefix includes the blocks just stored, so the old prefix id no longer applies.
+  // `after` identifies the prefix that the put appends to. The blocks just stored have extended
+  // that prefix, so the id is out of date.
   again.after.reset();
   const PutOutcome rest = put_in_steps(again, slice(blocks, first, blocks.size()), limits);
   for (size_t i = 0; i < rest.statuses.size(); ++i) {
@@ -196,7 +197,8 @@ PutOutcome NodeClient::put_chunk(const PutRequest& request, const Memories& bloc
   return outcome;
 }
 
-// Puts the blocks in one message, which is resent only if the node confirms that it never arrived.
+// Puts the blocks in one message. After a network failure, the client resends the message only if
+// the node confirms that it never arrived.
 PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blocks,
                                   const CallLimits& limits) {
   if (!request.is_confirmed()) return PutOutcome::all(blocks.size(), Status::kCancelled);
@@ -218,7 +220,8 @@ PutOutcome NodeClient::put_inline(const PutRequest& request, const Memories& blo
   exchange.moved(Flow::kOut, bytes);
   const Io io = exchange.finish();
   if (io == Io::kDone) return outcome_of(std::move(done), exchange.incarnation());
-  // The node commits nothing unless it has received the whole message.
+  // If the whole message was sent but no reply came, the node may have stored the blocks. In every
+  // other case, the put has certainly failed.
   const Status failed =
       exchange.sent() && io != Io::kRefused ? Status::kOutcomeUnknown : status_of(io);
   return PutOutcome::all(blocks.size(), failed,
@@ -255,7 +258,8 @@ std::shared_ptr<GrantBatch> NodeClient::reserve(const PutRequest& request,
   if (exchange.ok()) exchange.call(message, &granted, false);
   const Io io = exchange.finish();
   if (take_granted(*grants, io, std::move(granted)) && !request.is_confirmed()) {
-    // Abort the put right away, because the caller's next put may need the slots.
+    // The caller has cancelled the put. Free the reserved slots now, since its next put may need
+    // them.
     commit_by(limits, *grants, 0, Status::kCancelled);
     std::ranges::fill(grants->statuses, Status::kCancelled);
   }
@@ -324,7 +328,8 @@ wire::Commit commit_message(const GrantBatch& grants, size_t end, Status otherwi
   return message;
 }
 
-// A commit is sent once. Without a reply its outcome is unknown.
+// Asks the node to make the first `end` blocks of a put visible to readers. If no reply arrives,
+// the client reports kOutcomeUnknown instead of committing a second time.
 PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants, size_t end,
                                  Status otherwise) {
   if (grants.given_up) return finish_put(grants, 0, Io::kDone, {});
@@ -333,8 +338,7 @@ PutOutcome NodeClient::commit_by(const CallLimits& limits, RemoteGrants& grants,
   if (deadline < wait.deadline) {
     wait.deadline = std::max(deadline, monotonic_now()) + timing.call.late_commit;
   } else if (end > 0 && deadline != kNever) {
-    // The caller allows more time than the default timeout, so wait until its deadline or
-    // cancellation.
+    // The caller's deadline is later than the default timeout, so use the caller's.
     wait = reply_wait(limits);
   }
   wire::PutDone done;
@@ -359,8 +363,8 @@ PutOutcome NodeClient::finish_put(RemoteGrants& grants, size_t end, Io io, wire:
     outcome.message = "the node no longer knows this put: it was restarted, or has aborted the put";
   } else {
     for (size_t i = 0; i < done.statuses.size(); ++i) {
-      // A partly written block has no checksums, so the node reports it as corrupt. Tell the caller
-      // that it was cancelled.
+      // The client sends no checksums for a block that it did not finish writing, so the node calls
+      // that block corrupt. Report the block as cancelled instead.
       if (done.statuses[i] == Status::kCorrupt && grants.items[i].written().empty())
         done.statuses[i] = Status::kCancelled;
     }
@@ -411,8 +415,8 @@ std::vector<bool> NodeClient::exists(std::span<const BlockKey> keys) {
   return {held.begin(), held.end()};
 }
 
-// The caller also needs the namespace version. An Exists reply does not carry it, so an empty Match
-// request is sent as well.
+// Works like exists(), but also refreshes the namespace version, which changes with every clear().
+// The reply to Exists lacks that version, so the client also sends a Match request without keys.
 std::vector<bool> NodeClient::match_each(std::span<const BlockKey> keys) {
   wire::Held held;
   wire::Matched matched;
@@ -528,7 +532,7 @@ std::shared_ptr<LeaseBatch> NodeClient::lookup(std::span<const BlockKey> keys, s
   // After a match that found nothing, there are no keys to lease, so no request is sent.
   if (skip == keys.size()) return leases_of({}, 0);
   Io failed = Io::kDone;
-  // If the node does not answer, the batch is empty.
+  // Errors are ignored: if the node does not answer, the caller sees a cache miss.
   return lease(keys, skip, run, session_->default_wait(), &failed, run && views_likely_.load());
 }
 
@@ -582,7 +586,7 @@ std::vector<Status> NodeClient::verify(LeaseBatch& batch) {
 
 Id NodeClient::ticket(LeaseBatch& batch, const Id& name) {
   const auto& leases = static_cast<RemoteLeases&>(batch);
-  // A lease from an earlier session has ended, and cannot get a ticket.
+  // These leases ended with an earlier session, so they cannot be passed to another process.
   if (leases.incarnation != session_->incarnation()) return {};
   return request<wire::TicketIs>(wire::Ticket{{leases.id}, name}, true).ticket;
 }
@@ -605,8 +609,8 @@ void NodeClient::complain(const RemoteLeases& leases, size_t item) {
 size_t NodeClient::apply(KeyOperation operation, std::span<const BlockKey> keys) {
   if (operation == KeyOperation::kRemove) return remove(keys).count;
   if (operation == KeyOperation::kPin) return pin_for(keys, {});
-  // Nodes older than wire version 5 cannot throttle SSD prefetching, so skip the prefetch and just
-  // return the number of stored blocks.
+  // Background prefetching from SSD needs wire version 5, because older nodes cannot limit its
+  // rate. On an older node, only count the stored blocks.
   if (operation == KeyOperation::kPrefetchLater && session_->wire_version() < 5)
     return static_cast<size_t>(std::ranges::count(exists(keys), true));
   if (operation != KeyOperation::kUnpin && operation != KeyOperation::kUnpinOwn)
@@ -624,8 +628,8 @@ size_t NodeClient::pin_for(KeySpan keys, PinLimit limit) {
   return count;
 }
 
-// Nodes older than wire version 5 report how many keys they pinned, but not which. If the count is
-// too low, the client calls exists() to find the pinned keys.
+// Nodes older than wire version 5 report how many keys they pinned, but not which. If such a node
+// pins only 3 of 8 keys, for example, the client calls exists() to find those 3.
 SessionPins::Pinned NodeClient::pin(KeySpan keys, size_t* count, PinLimit limit) {
   if (limit.ttl > 0 && session_->wire_version() < 5) {
     throw std::system_error(

@@ -1,8 +1,8 @@
 // NodeClient is the Transport to one node in another process. It sends the protocol's messages, and
 // a DataPath moves the block bytes.
 //
-// Calls without CallLimits time out after ClientOptions::timeout. If the node does not answer and
-// the return type cannot express that, the call throws system_error.
+// Most calls without CallLimits time out after ClientOptions::timeout. If the node does not answer,
+// a call reports that in its result where it can. Otherwise it throws system_error.
 // Threads: all methods are thread-safe.
 #pragma once
 
@@ -20,8 +20,8 @@ namespace kvstore {
 
 class NodeClient;
 
-// Grants and leases become invalid if a reconnection starts a new session. RemoteGrants and
-// RemoteLeases therefore record their session's number, the `incarnation`.
+// Reserved slots and leases belong to one session, and become invalid if a reconnection starts a
+// new one. To detect this, both structs below store their session's number in `incarnation`.
 struct RemoteGrants : GrantBatch {
   uint64_t incarnation = 0;
 };
@@ -32,9 +32,9 @@ struct RemoteLeases : LeaseBatch {
   bool viewed = false;
 };
 
-// A DataPath moves blocks between the caller's memory and a node. Subclasses implement write() and
-// read(), and override other methods where they have a shortcut. The methods have the same meaning
-// as in Transport.
+// A DataPath moves blocks between the caller's memory and a node, over shared memory, TCP or UCX.
+// Subclasses must implement write() and read(), and may override other methods with faster
+// versions. See Transport for what the methods of the same name do.
 class DataPath {
  public:
   explicit DataPath(NodeClient& client);
@@ -48,8 +48,8 @@ class DataPath {
   }
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits);
-  // Sends the blocks without waiting for the node to grant slots. Returns nullopt if this shortcut
-  // does not apply.
+  // Saves a round trip by sending the blocks before the node has confirmed that it has room.
+  // Returns nullopt if the caller must do a normal put instead.
   virtual std::optional<PutOutcome> put_unasked(const PutRequest&, const Memories&,
                                                 const CallLimits&) {
     return std::nullopt;
@@ -63,10 +63,11 @@ class DataPath {
                          const CallLimits& limits);
   virtual GetOutcome read(const RemoteLeases& leases, size_t first, const Memories& blocks,
                           ByteRange range, const CallLimits& limits) = 0;
-  // Returns whether read() supports this strided range.
+  // Returns whether read() can fetch a strided range (evenly spaced pieces of a block) in one call.
   // REQUIRES: the range is aligned to checksum boundaries.
   virtual bool reads_strides(const RemoteLeases&, ByteRange) const { return false; }
-  // Returns whether the leases are still valid, or nullopt if only the node knows.
+  // Returns whether the leased blocks are still in place. Without shared memory the client cannot
+  // see that, so the result is nullopt and the caller must ask the node.
   virtual std::optional<bool> still_held(const RemoteLeases&) const { return std::nullopt; }
   virtual bool can_view(const RemoteLeases&) const { return false; }
   // Returns whether write(), get() and read() accept blocks on this GPU. If not, the caller stages
@@ -96,7 +97,7 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::string reason() const override { return path().reason(); }
   bool local() const override { return false; }
   bool quick() const override { return false; }
-  // wake() is empty because no call needs waking: a blocked call polls its cancellation flag.
+  // There is nothing to do here, because a blocked call notices its cancellation by polling.
   void wake() override {}
   uint32_t version() override { return session_->version(); }
   uint64_t pool_bytes() override { return session_->pool_bytes(); }
@@ -142,8 +143,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) override;
   std::vector<Status> verify(LeaseBatch& leases) override;
   Id ticket(LeaseBatch& leases) override { return ticket(leases, {}); }
-  // Creates a ticket, an id that lets another process use the leases. `name` is the requested id,
-  // which nodes of wire version 1 ignore.
+  // Creates a ticket, an id that lets another process use the leases. The caller may propose the id
+  // in `name`. A node with wire version 1 ignores the proposal.
   Id ticket(LeaseBatch& leases, const Id& name);
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
@@ -157,12 +158,13 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
     require_handshake();
     throw_not_a_cluster();
   }
-  // Sends the operation and returns the raw reply. The caller must check the reply's `lasts` flag,
-  // which is false if a node restart could undo the change.
+  // Asks the node to apply an operation to the keys, for example to remove them. The caller must
+  // check `lasts` in the reply: false means that a node restart could undo the change.
   wire::Applied try_apply(KeyOperation operation, KeySpan keys, uint64_t* incarnation = nullptr,
                           PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override;
-  // The caller must record the result in SessionPins.
+  // Pins blocks on the node. The caller must add the result to its SessionPins, so that a later
+  // unpin can find these pins.
   SessionPins::Pinned pin(KeySpan keys, size_t* count, PinLimit limit);
   // Marks the blocks as used, and returns how many the node holds, or zero if it does not answer.
   size_t touch(std::span<const BlockKey> keys, const CallLimits& limits);
@@ -170,7 +172,9 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Returns an empty reply if the node does not answer.
   wire::Chained chain(wire::Chain message, const CallLimits& limits);
   uint32_t clear(uint32_t to) override;
-  uint32_t raise_upsert_counter(uint32_t to);  // Returns the counter's new value.
+  // Nodes use a counter to detect overwrites that they missed while offline. This method raises the
+  // node's counter to at least `to`, and returns the new value.
+  uint32_t raise_upsert_counter(uint32_t to);
   std::vector<Listed> list() override;
   UsageReport usage() override;
   void add_client_counters(wire::ClientCounters client_counters) override {
@@ -192,8 +196,8 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   // Puts small blocks in one message, and larger ones with separate reserve, write and commit
   // steps.
   PutOutcome put_chunk(const PutRequest& request, const Memories& blocks, const CallLimits& limits);
-  // Prepares a put. Returns a batch that has no slots yet, and the Reserve message that requests
-  // them.
+  // Prepares a put. Returns the object that tracks its blocks, and the Reserve message with which
+  // the caller asks the node for space.
   std::pair<std::shared_ptr<RemoteGrants>, wire::Reserve> begin_put(const PutRequest& request,
                                                                     const CallLimits& limits);
   bool take_granted(RemoteGrants& grants, Io io, wire::Granted granted) const;
@@ -235,12 +239,13 @@ class NodeClient final : public Transport, public std::enable_shared_from_this<N
   const std::unique_ptr<DataPath> shm_path_;
   const std::unique_ptr<DataPath> network_path_;
   Loans loans_;
-  // This id identifies the client's time-limited pins across sessions (wire::Apply::owner).
+  // A pin with a time limit outlives its session. The node stores this id with the pin, so that the
+  // client can still release the pin after reconnecting.
   const uint64_t pin_owner_ = random_id().low | 1;
   SessionPins pins_;  // In a cluster, pins_ stays empty because ClusterClient tracks the pins.
   std::atomic<uint64_t> views_{0};  // views_ counts the open leases of zero-copy views.
-  // If the last hit was read as a zero-copy view, the next lookup requests a view up front to save
-  // a round trip.
+  // views_likely_ is true if the caller read its last hit without copying. The next lookup then
+  // asks for zero-copy access in the same request, which saves a round trip.
   std::atomic<bool> views_likely_{false};
   std::atomic<uint64_t> watch_seen_{0};
   std::atomic<bool> ended_{false};
