@@ -12,8 +12,8 @@ constexpr Nanos kStepPause = 100 * kMillisecond;
 constexpr uint64_t kStepShare = 256;
 constexpr size_t kUnplannedKeysMax = wire::kPromptKeysMax / 4;
 constexpr size_t kVictimsPerStep = 4096;
-// The change log has one queue per master. A standalone node has no masters, so the planner uses
-// queue 0.
+// A node logs its added and dropped blocks in one queue per master. A standalone node has no
+// masters, so the eviction planner can use queue 0.
 constexpr size_t kLog = 0;
 
 }  // namespace
@@ -40,8 +40,8 @@ void OwnPlanner::step(Nanos now) {
     spaces_ = blocks_.hints.spaces();
     take_changes();
     plan_->set_room(room());
-    // Limit the evictions per call. Otherwise, after the cache is emptied, a single call would have
-    // to discard every block that the plan tracks.
+    // Choose only a limited number of eviction victims per call. After the cache is emptied, one
+    // call could otherwise work through every block that the policy still tracks.
     size_t victims_left = kVictimsPerStep + prompts_.num_keys();
     prompts_.feed(*plan_, SIZE_MAX, [](const std::string&) { return Plan::Tenant{0}; });
     if (now_ - scrubbed_at_ >= kStepPause) {
@@ -58,8 +58,8 @@ void OwnPlanner::step(Nanos now) {
   due_bytes_.store(blocks_.table.counters().committed_bytes.load() + pool_bytes_ / kStepShare);
 }
 
-// Passes block arrivals and removals to the plan. If the change log has overflowed, Plan::scrub()
-// finds the lost changes later.
+// Tells the eviction policy which blocks the node has added or dropped. The log of these changes
+// can overflow, so Plan::scrub() also checks periodically for blocks that are gone.
 void OwnPlanner::take_changes() {
   for (uint32_t number = 0; number < kStripes; ++number) {
     const StripeChanges changes =

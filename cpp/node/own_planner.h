@@ -1,6 +1,6 @@
-// OwnPlanner runs the adaptive policy's eviction plan (policy/plan.h) on a node without a master.
-// Prefix lookups queue their keys, and the next put feeds them to the plan. If no puts arrive, an
-// occasional lookup does so instead.
+// OwnPlanner runs the adaptive eviction policy (policy/plan.h) on a node that has no master. The
+// policy learns from the prompts that clients look up. Those prompts are queued until the next put.
+// When no puts arrive, an occasional lookup processes the queue.
 // Threads: any. mutex_ is taken before all other locks.
 #pragma once
 
@@ -17,7 +17,7 @@ class OwnPlanner final : public Plan::Store {
         on_(blocks.planned.on() && !blocks.clock.timed()) {}
   bool on() const { return on_; }
 
-  // REQUIRES: callers of the next three methods hold no stripe lock.
+  // REQUIRES: callers of the next three methods hold none of the block table's locks.
   void add(wire::Prompt prompt, Nanos now);
   void before_put(Nanos now);
   std::string audit();
@@ -35,7 +35,7 @@ class OwnPlanner final : public Plan::Store {
   Prompts prompts_;
   // Holds the time of the next eviction plan update, or kNever if no prompt has arrived yet.
   std::atomic<Nanos> due_{kNever};
-  // A plan update is also due when the node's committed bytes reach this total.
+  // The eviction plan is also updated when the total bytes written to the node reach `due_bytes_`.
   std::atomic<uint64_t> due_bytes_{UINT64_MAX};
   std::mutex mutex_;
   // mutex_ guards the members below.

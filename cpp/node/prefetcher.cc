@@ -22,7 +22,8 @@ Prefetcher::Prefetcher(Blocks& blocks, uint64_t pool_bytes, Promote promote)
       batch_bytes_max_(std::min(kPrefetchBatchBytes, pool_bytes / kPrefetchBatchShare)),
       promote_(std::move(promote)) {}
 
-// Refreshes the blocks' access times, so that the SSD does not evict them before the prefetch runs.
+// Queues blocks for prefetching. Also marks them as recently used, so that the SSD does not evict
+// them while they wait.
 void Prefetcher::add(KeySpan keys, const Namespace& space) {
   if (!blocks_.table.any_demoted(keys, space, false)) return;
   const Nanos now = monotonic_now();
@@ -86,8 +87,8 @@ void Prefetcher::promote(Batch batch) {
   unread_.push_back(std::move(batch));
 }
 
-// Refreshes the whole prompt's access times after a prefetch. Otherwise LRU would evict its first
-// blocks first, which would make the rest useless.
+// Marks the whole prompt as recently used after a prefetch. Otherwise LRU would evict the start of
+// the prompt first, which would make the rest useless.
 void Prefetcher::touch(KeySpan chain, const Namespace& space) {
   const uint64_t number = blocks_.clock.next(monotonic_now());
   blocks_.stripes.for_keys(chain, space, [&](size_t i, const BlockName& name) {
@@ -116,8 +117,9 @@ void Prefetcher::keep_unread(Batch* batch) const {
   });
 }
 
-// Returns whether `bytes` more fit within the limit on unread prefetched data. The oldest batches
-// are recounted first, because they are the most likely to have been read.
+// Returns whether another `bytes` can be prefetched without exceeding the limit on unread data.
+// Blocks stop counting once a client has read them. The oldest prefetches are checked first,
+// because they are the most likely to have been read.
 bool Prefetcher::has_room(uint64_t bytes) {
   std::erase_if(unread_, [now = monotonic_now()](const Batch& batch) {
     return batch.keys.empty() || batch.expires < now;

@@ -33,7 +33,8 @@ class Prefetcher {
     std::vector<BlockKey> keys{};
     uint64_t bytes = 0;
     Nanos expires = 0;
-    // The last batch of a request carries all of the request's keys here. Other batches carry none.
+    // `chain` lists all keys of the prompt, so that they can be marked as recently used after the
+    // prefetch. It is set only in the prompt's last batch.
     std::vector<BlockKey> chain{};
   };
   void run();

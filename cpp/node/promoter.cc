@@ -35,12 +35,15 @@ bool fill_slot(uint8_t* segment, const Pool::Taken& slot, const BlockRecord& rec
 
 struct Promoter::Promotion {
   size_t item;
-  // Counts the blocks that precede this one in the request and were already in DRAM.
+  // `held_before` is the number of earlier blocks in the request that were already in DRAM. Those
+  // blocks must not be evicted to make room for this one.
   size_t held_before;
   BlockName name;
   TierBlock block;
   Stamp stamp = 0;
-  Pool::Taken slot{};  // The slot is reserved from the start of the read until the commit.
+  // `slot` is the DRAM space that this block is loaded into. It is set from the start of the SSD
+  // read until the block is committed.
+  Pool::Taken slot{};
   // Keeps the slot allocated while the disk transfers data directly into it. The pointer is null if
   // the read uses a staging buffer.
   std::shared_ptr<LateSlots::Hold> hold{};
@@ -84,6 +87,8 @@ Promoter::Leases Promoter::promote(KeySpan keys, const Namespace& space, bool ru
       break;
     }
   }
+  // If the blocks exceed this request's limit on SSD bytes, load none of them. The client then asks
+  // again in smaller batches. A single block is exempt from the limit.
   if (limits.ssd_bytes_max != 0 && bytes > limits.ssd_bytes_max && promotions.size() > 1)
     return leases;
   {
@@ -147,8 +152,8 @@ void Promoter::promote_claimed(std::vector<Promotion>& promotions, const CallLim
       return TierReader::Target{};
     one.hold = std::make_shared<LateSlots::Hold>(late_slots_);
     TierReader::Target target{{}, one.hold};
-    // Rounding the read up to the disk's alignment cannot overrun the slot, which consists of whole
-    // pages.
+    // The read's length is rounded up to the disk's alignment. The extra bytes still fit, because
+    // the slot consists of whole pages.
     for (const Extent& extent : one.slot.extents)
       target.pieces.emplace_back(segment_.data() + extent.offset, disk_aligned(extent.bytes));
     return target;
@@ -196,7 +201,8 @@ bool Promoter::take_slot(Promotion* promotion, Nanos began, const CallLimits& li
         (!overdue && (tier.behind() || tier.status().catch_ups != catch_ups))) {
       std::this_thread::sleep_for(kRoomPause);
     } else if (leases->entries.size() > promotion->held_before) {
-      // Let a later block of the prompt be evicted, since it is useless without this one.
+      // DRAM has no room for this block, and the prompt's later blocks are useless without it.
+      // Release the lease on one of those later blocks, so that eviction can free its slot.
       blocks_.table.release(leases->entries.back());
       leases->entries.pop_back();
     } else {

@@ -31,16 +31,16 @@ class Promoter {
       for (const EntryRef entry : promoted) table.release(entry);
     }
     BlockTable& table;
-    // Lists the leased blocks that this call did not have to read from the SSD.
+    // `entries` lists the blocks that the call found in DRAM. `promoted` lists the blocks that it
+    // loaded from the SSD.
     std::vector<EntryRef> entries;
     std::vector<EntryRef> promoted;
   };
-  // An OnRead callback is called for each block as soon as the block is in DRAM and leased. The SSD
-  // keeps reading the remaining blocks meanwhile.
+  // An OnRead callback runs for each block loaded from the SSD, as soon as that block is in DRAM
+  // and leased. The SSD keeps reading the remaining blocks meanwhile.
   using OnRead = std::function<void(size_t item, const Found&)>;
   // Copies blocks from SSD to DRAM until space or time runs out. If the `run` flag is set, stops at
-  // the first miss. A read of several blocks is skipped entirely if it exceeds
-  // `limits.ssd_bytes_max`.
+  // the first block that the node does not have.
   Leases promote(KeySpan keys, const Namespace& space, bool run, const CallLimits& limits,
                  const OnRead& on_read = {});
 

@@ -1,17 +1,19 @@
 // RegisteredPrefixes remembers the keys of long prompts that clients are still appending to. A put
-// can then refer to all earlier blocks by one id, instead of resending their keys and updating each
-// block's access time.
+// can then name all earlier blocks with one id, and need not resend their keys. In a cluster, each
+// node tracks only its own blocks.
 //
-//   1. The first put calls begin(), add() for each key, and keep(), which stores the prefix under
-//      the chain_id() of its last key.
+// A long prompt is stored by several puts:
+//   1. The first put registers its keys with begin(), add() and keep(). The prefix's id is the
+//      chain_id() of its last key.
 //   2. A later put passes that id to resume(), adds its new keys, and calls keep() again.
-//   3. If the node no longer knows the id, the client registers the prefix again.
+//   3. If the node has forgotten the id, the client sends all the keys again.
 //
-// Appended blocks inherit their prefix's last-access time, so that LRU does not evict the prefix
-// first. An occasional put refreshes the whole prompt. In a cluster, each node tracks only its own
-// blocks.
+// LRU must not evict the start of a prompt before its end. But marking every block as used on every
+// put is too slow, so only an occasional put does that. The other puts give their new blocks the
+// same access time as the earlier blocks.
+//
 // Threads: any. One call owns a prefix from resume() to keep(). The class reads no clock.
-// REQUIRES: callers hold no stripe lock.
+// REQUIRES: callers hold none of the block table's locks.
 #pragma once
 
 #include <list>
@@ -31,7 +33,8 @@ struct RegisteredPrefix {
   // Counts how many of the prefix's blocks were on this node when last checked.
   size_t num_held = 0;
   bool hands_over = false;
-  // True if `keys` is incomplete, or if the node has lost some of the prefix's blocks.
+  // `has_lost` is true if the node has lost part of this prefix: either some blocks, or the list of
+  // its earlier keys. The client must then send all the keys again.
   bool has_lost = false;
 };
 
@@ -50,15 +53,15 @@ class RegisteredPrefixes {
   // Refreshes the blocks' access times if that is due. Returns nullopt if the id is unknown.
   std::optional<RegisteredPrefix> resume(const Namespace& space, uint64_t id, bool hands_over,
                                          Nanos now);
-  // Appends a block to the prefix, and gives the block the prefix's access time. Returns whether
-  // the node holds the block.
+  // Appends a block to the prefix. The block gets the same last-access time as the earlier blocks.
+  // Returns whether the node holds the block.
   bool add(RegisteredPrefix& chain, const BlockName& name, size_t depth, bool used);
   // Appends a key to the prefix without updating the block's access time.
   static void append(RegisteredPrefix& chain, const BlockKey& key, size_t depth, bool held);
   void keep(const Namespace& space, RegisteredPrefix chain, Nanos now);
 
-  // Counts accesses to `blocks` blocks as traffic. Traffic pushes prefixes towards LRU eviction, so
-  // it determines when they need refreshing.
+  // Records that some blocks were just accessed. Each access moves all other blocks closer to LRU
+  // eviction. So after enough accesses, long prompts must be marked as used again.
   void note_touches(const Namespace& space, size_t blocks);
   void note_use(uint64_t bytes) { used_bytes_.fetch_add(bytes, std::memory_order_relaxed); }
 

@@ -42,7 +42,8 @@ void Replicas::remove_moved(std::span<const BlockKey> keys) {
 }
 
 std::vector<wire::ReplicaCandidate> Replicas::candidates(Scope scope, Nanos now) const {
-  // A deque avoids the large reallocations that a vector would make under a stripe's lock.
+  // This list grows while the block table is locked. A deque avoids the large reallocations that a
+  // vector would make.
   std::deque<std::pair<Stamp, wire::ReplicaCandidate>> all;
   const auto add = [&](const BlockTable::Scanned& one) {
     const Stamp stamp = one.pinned ? kNoStamp : one.stamp;
@@ -135,8 +136,9 @@ Status Replicas::commit(const wire::CopiedBlock& block, SlotId slot, bool hot, N
   quotas_.bind(*space, block.label);
   if (block.version > space->version.load()) table_.clear(*space, block.version);
   const Stamp stamp = make_stamp(BatchClock::at(asked_at, block.age), block.depth);
-  // Convert the put's age, as reported by the sender, to a local time. Counting back from
-  // `asked_at` ensures that network delay cannot make the put look newer than it is.
+  // If the block was removed and then stored again, the sender reports how long ago it was stored.
+  // Subtract that age from the time of our request. Network delay then cannot make the block look
+  // newer than it is.
   const uint64_t put_at = block.put_again > 0 ? BatchClock::at(asked_at, block.put_again) : 0;
   const Status status = table_.commit(
       {block.key, space, block.version, slot, block.length, stamp, block.parts, block.text,

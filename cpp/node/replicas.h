@@ -11,7 +11,9 @@ namespace kvstore {
 // Describes a block that is being sent to another node.
 struct LentBlock {
   wire::CopiedBlock about;
-  EntryRef entry = kNoEntry;  // Refers to the leased DRAM entry, or is kNoEntry for a block on SSD.
+  // `entry` identifies the block in DRAM, where it stays leased while it is being sent. For a block
+  // on SSD, `entry` is kNoEntry.
+  EntryRef entry = kNoEntry;
   Extents extents;
   std::optional<TierBlock> demoted;
   const Namespace* space = nullptr;
@@ -24,12 +26,14 @@ class Replicas {
            BlockTable& table, Evictor& evictor);
 
   // ---- the source
-  // Selects the blocks to offer: those that need several replicas, those in DRAM, or all.
+  // A Scope says which of this node's blocks may be copied to other nodes: those that need several
+  // replicas, those in DRAM, or all.
   enum class Scope : uint8_t { kReplicated, kMemory, kAll };
   // Returns the blocks that other nodes could copy, the most recently used first.
   std::vector<wire::ReplicaCandidate> candidates(Scope scope, Nanos now) const;
-  // Finds the blocks with this key in all namespaces, for sending to another node, and appends them
-  // to `*lent`. Their access times do not change. The caller must call end_loan() for each block.
+  // Appends the blocks with this key, from any namespace, to `*lent` for sending to another node.
+  // The SSD is searched only if DRAM has no such block. Access times do not change. The caller must
+  // call end_loan() for each block.
   void lend(const BlockKey& key, Nanos now, std::vector<LentBlock>* lent);
   void end_loan(const LentBlock& lent);
   uint64_t num_lent() const { return num_lent_.load(); }
@@ -37,21 +41,22 @@ class Replicas {
   // ---- orders from the master, whose keys carry no namespace
   // Updates the access times of blocks whose replicas were accessed on other nodes.
   void refresh(std::span<const wire::UsedBlock> used, Nanos now);
-  // Removes the blocks that a drain has copied to other nodes. Blocks with a persistent pin stay,
-  // because their copies might not be pinned.
+  // Removes blocks that other nodes have taken over while this node was being drained. Blocks that
+  // were pinned with `keep=True` stay, because their copies might not be pinned.
   void remove_moved(std::span<const BlockKey> keys);
 
   // ---- the destination
   // Returns whether any namespace has a block with this key in DRAM.
   bool holds_in_memory(const BlockKey& key) const;
-  // Returns true if replicas of this key are temporarily refused. After a burst of removals the
-  // node cannot remember every removed key, so a replica might bring a removed block back.
+  // The node remembers deleted keys, so that a late replica cannot bring a block back. If that list
+  // overflows, the node refuses replicas for a while, to be safe. Returns whether `key` is
+  // affected.
   bool refuses(const BlockKey& key, Nanos now) const;
-  // Allocates a slot for an incoming replica. The replica keeps its original age, so it may
-  // displace only older blocks.
+  // Allocates a slot for an incoming replica, and evicts other blocks if necessary.
   std::optional<Pool::Taken> reserve(const wire::CopiedBlock& block, Nanos now);
-  // Commits an incoming replica, with the same results as BlockTable::commit().
-  // REQUIRES: at most timing.copies.copy_ttl has passed since `asked_at`.
+  // Makes an incoming replica visible to readers. `asked_at` is the time at which this node
+  // requested the copy. Returns the same statuses as BlockTable::commit().
+  // REQUIRES: the request is no older than timing.copies.copy_ttl.
   Status commit(const wire::CopiedBlock& block, SlotId slot, bool hot, Nanos asked_at);
   void abort(SlotId slot);
   uint64_t num_reserved() const { return num_reserved_.load(); }

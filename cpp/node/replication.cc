@@ -9,7 +9,7 @@ namespace {
 constexpr uint64_t kPullBytesMax = uint64_t{8} << 20;
 // Copies are split into many small transfers, so that client requests never wait long behind one.
 constexpr uint64_t kPullsPerSecond = 50;
-// The rate limiter accumulates at most this much credit between copies.
+// Bandwidth that goes unused between copies can be spent later, up to this much time's worth.
 constexpr Nanos kRateCredit = 20 * kMillisecond;
 
 }  // namespace

@@ -44,26 +44,32 @@ class ReplicationState {
 
   // ---- draining
   struct Drain {
-    uint32_t number = 0;  // The number identifies the drain, and is zero if none is running.
+    // A drain copies this node's blocks to other nodes. `number` is the id of the current drain, or
+    // zero if there is none.
+    uint32_t number = 0;
     Replicas::Scope scope = Replicas::Scope::kReplicated;
     wire::DrainProgress progress;
   };
   Drain drain() const;
   bool draining() const { return draining_.load(std::memory_order_relaxed); }
-  // Starts draining the node. If a drain is already running, its scope can only be widened.
+  // Starts moving this node's blocks to other nodes. `scope` selects which blocks. If an earlier
+  // call selected more blocks, that larger selection still applies.
   void begin_drain(Replicas::Scope scope);
   void cancel_drain();
   void note_drain(uint32_t number, const wire::DrainProgress& progress);
-  // Records blocks that a drain has copied to other nodes. A new `scan` number means that the
-  // master has restarted its scan, so the earlier records are discarded.
+  // Records which blocks of this draining node are now stored on other nodes. The master finds them
+  // by scanning this node's blocks. When a new scan starts, the previous scan's results are
+  // discarded.
   void note_moved(uint64_t scan, std::span<const BlockKey> keys);
-  // Returns and clears the list of blocks that a drain has copied to other nodes. The list is kept
-  // only for drains that an operator started.
+  // Returns and clears the list of blocks that this draining node has moved to other nodes. The
+  // list is filled only when an operator asked for the drain.
   std::vector<BlockKey> take_moved();
 
   // ---- a dry run of a drain
   struct DryRun {
-    uint32_t number = 0;  // The number identifies the dry run, and is zero if none is running.
+    // A dry run predicts the result of draining this node. `number` is the id of the current dry
+    // run, or zero if there is none.
+    uint32_t number = 0;
     wire::DrainStage stage = wire::DrainStage::kNone;
     wire::DryRun result{};
   };
@@ -82,7 +88,8 @@ class ReplicationState {
   std::atomic<uint64_t> bytes_per_second_{0};
   std::atomic<bool> draining_{false};
   std::array<std::atomic<uint64_t>, wire::kCopyReasons> copied_bytes_{};
-  // Each entry packs a 24-bit hash tag and an 8-bit read count. A collision overwrites the entry.
+  // `reads_` is a hash table that counts remote reads, to find hot blocks. Each entry holds a
+  // 24-bit hash tag and an 8-bit count. A collision overwrites the entry.
   std::vector<std::atomic<uint32_t>> reads_;
   mutable std::mutex mutex_;
   // mutex_ guards the members below.

@@ -48,8 +48,8 @@ std::optional<uint64_t> Scrubber::scrub_next() {
   block.parts = parts;
   bool good = false;
   stripe.without_lock([&] { good = intact(block); });
-  // The checksum was verified without the lock, so the slot may hold another block by now. In that
-  // case the slot's generation has changed, and the result is ignored.
+  // The lock was released during the checksum, so the slot may hold a different block by now. Use
+  // the result only if the original block is still there.
   if (entry.live() && entry.slot == block.slot &&
       stripe->header(id).generation.load() == block.generation) {
     table_.counters().scrubbed.fetch_add(1, std::memory_order_relaxed);

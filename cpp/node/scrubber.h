@@ -18,7 +18,8 @@ class Scrubber {
 
  private:
   bool intact(const Found& block) const;
-  // Verifies one block and returns its length, or nullopt at the end of a stripe.
+  // Verifies the next block and returns its length. Returns nullopt at the end of the current
+  // stripe (1/64 of the block table).
   std::optional<uint64_t> scrub_next();
 
   Segment& segment_;

@@ -20,9 +20,9 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   batch->deadline = now + limits_.grant;
   batch->chain = request.chain;
   const uint64_t number = batch->put_at = blocks_.clock.next(now);
-  // A put refreshes its prefix's access times, first block first, so that LRU does not evict the
-  // prefix before the new blocks. For a long prefix that is too slow, so the new blocks inherit the
-  // prefix's access time instead (registered_prefixes.h).
+  // LRU must not evict a prompt's earlier blocks before the new ones. A put therefore marks the
+  // earlier blocks as used, in order. For a long prompt that is too slow, so the new blocks are
+  // backdated to the same access time instead (registered_prefixes.h).
   std::optional<RegisteredPrefix> registered;
   const size_t left_out = request.has_long_prefix() ? request.skip - 1 : 0;
   const KeySpan keys = request.keys.subspan(left_out), prefix = keys.first(request.skip - left_out);
@@ -45,8 +45,8 @@ std::shared_ptr<GrantBatch> Session::reserve(const PutRequest& request, Nanos no
   if (lacks_room || blocks_.planned.on()) {
     const bool whole = registered && lacks_room;
     const KeySpan skipped = whole ? KeySpan(registered->keys) : prefix;
-    // Reserve room for the put's new keys, so that begin_grace() can append them without
-    // allocating.
+    // The commit appends the put's new keys to this list of prefix keys (see begin_grace()).
+    // Reserve the space now, so that appending needs no allocation.
     batch->skipped.reserve(skipped.size() + count);
     batch->skipped.assign(skipped.begin(), skipped.end());
     if (whole) batch->skipped_depth = registered->depths.front();
@@ -100,7 +100,7 @@ void Session::finish_attempt(const std::shared_ptr<GrantBatch>& batch) {
   }
 }
 
-// Touches the blocks of a prefix, and returns whether the node holds the last one.
+// Marks the blocks of a prefix as recently used. Returns whether the node holds the last one.
 bool Session::touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number) {
   bool held = true;
   blocks_.stripes.for_keys(prefix, space_, [&](size_t i, const BlockName& name) {
@@ -112,8 +112,8 @@ bool Session::touch_prefix(KeySpan prefix, size_t first_depth, uint64_t number) 
   return held;
 }
 
-// Looks up the registered prefix that precedes the put's blocks. If none is found, builds one from
-// the request's keys.
+// Returns the keys of the prompt's earlier blocks, which the node remembers from previous puts. If
+// the node does not know this prompt, starts a new list from the keys in the request.
 RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   const uint64_t id = request.after.value_or(request.prefix_id());
   if (auto known = blocks_.chains.resume(space_, id, hands_over.load(), now))
@@ -130,8 +130,9 @@ RegisteredPrefix Session::resume_chain(const PutRequest& request, Nanos now) {
   return chain;
 }
 
-// If the message continues an unknown prefix, the reply has `known` set to false. Later replies do
-// too, until the client resends the prefix from its first block.
+// A client sends a long prompt's keys over several messages. If the node has forgotten the earlier
+// keys, it replies with `known` set to false. It keeps doing so until the client starts again from
+// the first key.
 wire::Chained Session::register_prefix(const wire::Chain& message, Nanos now) {
   auto chain = blocks_.chains.resume(space_, message.after, hands_over.load(), now);
   wire::Chained answer{chain ? !chain->has_lost : message.after == 0};
@@ -169,6 +170,8 @@ std::shared_ptr<GrantBatch> Session::close(const Id& attempt, bool* written) {
     *written = batch->writing == 0;
     return batch;
   }
+  // The put is unknown, but its reserve request may still be on the way. Remember the id, so that
+  // the late request is refused.
   reserving_.erase(attempt.high);
   given_up_.push_back(attempt);
   if (given_up_.size() > kGivenUpMax) given_up_.pop_front();
@@ -260,6 +263,8 @@ std::optional<std::vector<Status>> Session::commit(const Id& id, size_t end, Sta
       results[i] = blocks_.table.commit(std::move(block), Origin::kPut);
     } else {
       blocks_.table.abort(item.taken.slot);
+      // A block that was only partly written fails with kCancelled. Blocks from index `end` onwards
+      // fail with the status that the caller chose.
       results[i] = i < end ? Status::kCancelled : otherwise;
     }
   }
@@ -337,6 +342,7 @@ bool Session::may_have_missed_upserts(Nanos now) const {
 std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                             Nanos now, bool begin_read, bool defers) {
   auto batch = std::make_shared<LeaseBatch>();
+  // If `begin_read` is set, mark the leases as being read, so that they cannot expire.
   batch->reading = begin_read ? 1 : 0;
   batch->needs_pages = run && maps_pool;
   const uint64_t number = blocks_.clock.next(now);
@@ -353,11 +359,13 @@ std::shared_ptr<LeaseBatch> Session::lookup(std::span<const BlockKey> keys, size
       batch->items.pop_back();
       return false;
     } else if (defers && !unsure && blocks_.table.tier_of(name) != TierKind::kNone) {
+      // The block is still on SSD. Tell the client to ask again, and do not count a miss.
       batch->deferred.push_back(static_cast<uint32_t>(i));
     }
     return true;
   });
-  // Do not count hits for a prefix read, because the client's match call has already counted them.
+  // The `run` flag marks a prefix lookup, whose hits are counted elsewhere. A standalone node
+  // counts them in match(), and a cluster node counts them in server/requests.cc.
   if (!run) {
     blocks_.table.counters().requested.fetch_add(keys.size() - skip - batch->deferred.size(),
                                                  std::memory_order_relaxed);
@@ -402,8 +410,8 @@ void Session::end_leases(LeaseBatch& batch, bool revoked) {
   batch.revoked = revoked;
   if (batch.kind == LeaseKind::kView) limits_.view_bytes.fetch_sub(batch.bytes);
   if (batch.needs_pages && limits_.num_needs != nullptr) limits_.num_needs->fetch_sub(1);
-  // A client may still be reading a revoked zero-copy view, so leave that view counted in
-  // num_needs. A nonzero count keeps the pool's memory allocated if the node dies.
+  // `num_needs` is a reference count that keeps the pool's memory allocated if the node dies. A
+  // client may still be reading a revoked zero-copy view, so such a view keeps its reference.
   if (batch.kind == LeaseKind::kView && !revoked && limits_.num_needs != nullptr)
     limits_.num_needs->fetch_sub(1);
   for (const auto& item : batch.items) {
@@ -418,6 +426,8 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
   if (batch.ended) return false;
   if (batch.kind == LeaseKind::kView) return true;
   const uint64_t before = limits_.view_bytes.fetch_add(batch.bytes);
+  // A client may ask for zero-copy views in advance, before it needs them (`guess`). Such requests
+  // may use only half of the memory limit for views.
   if (before + batch.bytes > limits_.view_bytes_max / (guess ? 2 : 1)) {
     limits_.view_bytes.fetch_sub(batch.bytes);
     return false;
@@ -431,14 +441,17 @@ bool Session::make_view(LeaseBatch& batch, bool guess) {
 Id Session::ticket(LeaseBatch& batch, const Id& name) {
   const std::lock_guard lock(mutex_);
   if (batch.ticket == Id{}) batch.ticket = name;
-  // Set the lowest bit to mark a single-node ticket. Multi-node tickets have that bit unset
+  // A ticket is an id that lets another process read these blocks. Its lowest bit is set to show
+  // that it covers a single node. Tickets for several nodes clear that bit
   // (client/cluster_reader.cc).
   if (batch.ticket == Id{}) batch.ticket = {limits_.random(), limits_.random() | 1};
   return batch.ticket;
 }
 
 std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
-  if (ticket == Id{}) return nullptr;  // A zero id would match every lease without a ticket.
+  // Zero means "no ticket". Searching for it would match leases that were never shared with another
+  // process.
+  if (ticket == Id{}) return nullptr;
   const std::lock_guard lock(mutex_);
   for (const auto& [id, batch] : leases_) {
     if (batch->ticket == ticket) return batch;
@@ -447,7 +460,8 @@ std::shared_ptr<LeaseBatch> Session::find_ticket(const Id& ticket) {
 }
 
 std::shared_ptr<LeaseBatch> Session::adopt(Session& issuer, LeaseBatch& source, Nanos now) {
-  // Start a read, so that the other session cannot release the leases while they are being copied.
+  // This session takes its own leases on the blocks that `issuer` has leased. Register as a reader
+  // first, so that `issuer` cannot release the blocks meanwhile.
   if (!issuer.begin_read(source)) return nullptr;
   auto batch = std::make_shared<LeaseBatch>();
   batch->items = source.items;
@@ -482,7 +496,8 @@ bool Session::pin_until(const BlockKey& key, Nanos deadline, bool soft) {
   return true;
 }
 
-// Drops the pin records of removed blocks once there are many. REQUIRES: mutex_ is held.
+// Forgets pins whose blocks no longer exist. The scan runs only when the session has many pins.
+// REQUIRES: mutex_ is held.
 void Session::sweep_pins() {
   if (pins_.size() + timed_keys_.size() < pins_max_) return;
   const auto is_gone = [&](const BlockKey& key) { return !blocks_.table.holds(key, space_); };
@@ -498,11 +513,10 @@ void Session::forget_pins(const BlockKey& key) {
   timed_keys_.erase(key);
 }
 
-// A session's own pin is always released first, even if its block was removed. This protects other
-// clients' pins:
+// Unpinning a removed block must not release another client's pin. For example:
 //   1. Session A pins a block, and session B removes the block.
-//   2. B puts the same key again, with a persistent pin.
-//   3. A unpins the key. Only A's stale pin is released, and B's pin stays.
+//   2. B stores the same key again, and pins it with `keep=True`.
+//   3. A unpins the key. This only discards A's outdated pin, and B's pin stays.
 bool Session::unpin(const BlockKey& key, bool or_kept, bool* was_kept) {
   {
     const std::lock_guard lock(mutex_);

@@ -1,15 +1,15 @@
 // A Session holds one client's state at a node: its *grants* (slots reserved for writing), its
 // *leases* (blocks held for reading) and its pins.
 //
-// Slots and leases are taken in batches. Each batch has a random id, so a late commit or abort
-// cannot affect another put. A put's slots stay reserved until its commit or abort, even past the
-// deadline, when they count as stuck.
+// Each put and each lookup has a random id, so a late commit or abort cannot affect another put. A
+// put keeps its slots until it commits or aborts. A timeout does not free the slots; it only counts
+// them as stuck.
 //
-// An expired lease may be revoked unless a read is in progress. Zero-copy views never expire. A
-// lease protects one stored block, not a later block with the same key.
+// The node may revoke an expired lease, but never during a read. Leases for zero-copy views never
+// expire. If a leased block is removed and stored again, the lease covers only the old copy.
 //
-// Threads: any. The session's mutex is taken before any stripe's lock. The class reads no clock.
-// Ownership: end() releases everything except views, and end_all() releases the views too.
+// Threads: any. Take the session's mutex before any lock of the block table. The class reads no
+// clock.
 #pragma once
 
 #include <deque>
@@ -38,14 +38,15 @@ struct SessionLimits {
   uint64_t stuck_bytes_max = 0;
   std::function<uint64_t()> random;
   std::atomic<uint64_t> view_bytes{0};
-  // Points to a shared-memory counter of the leases that clients read directly from the pool. While
-  // it is nonzero, the pool's memory is not freed, even if the node dies.
+  // `num_needs` points to a reference count in shared memory. It is nonzero while clients read
+  // blocks directly from the pool. The pool's memory then stays allocated, even if the node dies.
   std::atomic<uint32_t>* num_needs = nullptr;
   // True while the node shuts down for a warm restart. The slots of shared-memory clients then stay
   // allocated, because those clients may still access them.
   std::atomic<bool> keeping_pool{false};
-  // Holds the expiry time of the node's cluster membership (member/membership_lease.h). After that
-  // time the node may miss upserts, so its objects may be stale.
+  // `listed_until` is the time at which the node's cluster membership expires
+  // (member/membership_lease.h). After that, clients may overwrite a key without telling this node,
+  // so its copy may be stale.
   std::atomic<Nanos> listed_until{kNever};
 };
 
@@ -75,31 +76,29 @@ class Session {
   wire::Chained register_prefix(const wire::Chain& message, Nanos now);
   // Returns the put with this attempt id, or null if it is unknown or is being ended.
   std::shared_ptr<GrantBatch> grants(const Id& attempt) const;
-  // Retries the blocks that got kOutOfSpace, and returns whether any now has a slot. The
-  // `unwritten` flag allows eviction to drop blocks instead of waiting for a busy SSD.
+  // Tries again to reserve slots for the blocks that did not fit. Returns whether any succeeded. If
+  // `unwritten` is set, eviction may discard blocks instead of waiting to write them to a busy SSD.
   bool reserve_more(GrantBatch& batch, bool chain, Nanos now, bool unwritten = false);
-  // Commits the blocks before index `end`. The others fail with the status given in `otherwise`,
-  // and partly written blocks fail with kCancelled. Returns each block's result, or nullopt if the
-  // put is unknown or still being written.
+  // Finishes a put: makes its first `end` blocks visible to readers, and frees the other slots.
+  // Returns one status per block. Returns nullopt if the put is unknown or still being written.
   std::optional<std::vector<Status>> commit(const Id& id, size_t end, Status otherwise);
-  // Neither abort() nor commit() modifies GrantBatch::statuses, because a request on another
-  // connection may be reading them.
+  // Cancels a put and frees its slots. A request on another connection may still be reading
+  // GrantBatch::statuses, so abort() and commit() must leave that list unchanged.
   bool abort(const Id& id);
   // Call this before writing into a put's slots. If it returns true, the slots stay reserved until
   // end_write(), even if the put is aborted meanwhile. The put cannot be committed during the
   // write.
   bool begin_write(GrantBatch& batch);
-  bool end_write(GrantBatch& batch);  // Returns true if this freed an aborted put's slots.
-  // Closes a put to further writes, and returns it. If a write is still running, sets `*written` to
-  // false and aborts the put after that write. For an unknown id, returns null and refuses any
-  // later put with that id.
+  // Ends a write. Returns true if this was the last write of an aborted put, whose slots are now
+  // free.
+  bool end_write(GrantBatch& batch);
+  // Stops accepting writes for a put. Returns the put, or null if the id is unknown. If a write is
+  // still running, `*written` is set to false and the put is aborted when that write ends.
   std::shared_ptr<GrantBatch> close(const Id& attempt, bool* written);
 
   // ---- get: lookup → read → release
-  // Leases the requested blocks that are in DRAM. The flags are:
-  //   `run`: stop at the first miss.
-  //   `begin_read`: also start a read, so that the leases cannot expire.
-  //   `defers`: tell the client to retry blocks on SSD, instead of counting them as misses.
+  // Leases the requested blocks that are in DRAM. If the `run` flag is set, stops at the first
+  // miss.
   std::shared_ptr<LeaseBatch> lookup(std::span<const BlockKey> keys, size_t skip, bool run,
                                      Nanos now, bool begin_read = false, bool defers = false);
   // Returns the leases with this id, or null if they were released or revoked.
@@ -109,25 +108,25 @@ class Session {
   // Ends a read. Returns true if this completes a release() that was waiting for the read.
   bool end_read(LeaseBatch& batch);
   Released release(LeaseBatch& batch);
-  // Turns leases into zero-copy views, which never expire. Returns false if the leases have ended
-  // or view_bytes_max would be exceeded. Speculative views (`guess`) may use only half of that
-  // limit.
+  // Lets the client use the leased blocks in place, as zero-copy views. The leases then never
+  // expire. Returns false if the leases have ended, or if views would hold too much memory.
   bool make_view(LeaseBatch& batch, bool guess = false);
-  // Returns a ticket with which another process can read these blocks. A new ticket gets the id
-  // `name`, or a random id if `name` is zero.
+  // Returns an id (a *ticket*) that lets another process read these leased blocks. The first call
+  // chooses the id: `name` if that is nonzero, and otherwise a random value.
   Id ticket(LeaseBatch& batch, const Id& name = {});
-  // Looks up this session's leases by their ticket. Returns null if they have been released.
+  // Finds the leases that this session shared with another process under the id `ticket`. Returns
+  // null if they have been released.
   std::shared_ptr<LeaseBatch> find_ticket(const Id& ticket);
   std::shared_ptr<LeaseBatch> adopt(Session& issuer, LeaseBatch& batch, Nanos now);
 
   // ---- pins, which end with the session unless they are persistent or have a deadline
   bool pin(const BlockKey& key, bool keep);
-  // Sets the client id that owns this session's timed pins, so that the client can release them
-  // from any of its sessions (wire::Apply::owner).
+  // Sets the client's id (wire::Apply::owner). Pins that have a deadline belong to this id, so the
+  // client can release them from any of its sessions.
   void set_pin_owner(uint64_t owner) { pin_owner_.store(owner ^ space_.seed); }
   bool pin_until(const BlockKey& key, Nanos deadline, bool soft);
-  // Releases one of this session's pins on the key. If the session has none and `or_kept` is set,
-  // releases the block's persistent pin instead.
+  // Releases one of this session's pins on the key. A block can also have a persistent pin, which
+  // belongs to no session. With `or_kept` set, a session that has no pin releases that one.
   bool unpin(const BlockKey& key, bool or_kept = true, bool* was_kept = nullptr);
   // Discards this session's pins on a block that the session has just removed.
   void forget_pins(const BlockKey& key);
@@ -136,11 +135,13 @@ class Session {
   // Revokes the expired leases that no read is using, and returns the number of keys they covered.
   size_t revoke_overdue(Nanos now);
   uint64_t stuck_bytes(Nanos now) const;
+  // Aborts the session's puts, and releases its leases and pins. Zero-copy views stay, as do
+  // persistent pins and pins with a deadline.
   void end();
   // Releases all leases except zero-copy views. Call this when the client is unreachable.
   void end_copying();
-  // Releases everything, including views, and refuses new requests. Call this when the client is
-  // dead.
+  // Does the same as end(), but also releases zero-copy views and refuses new requests. Call this
+  // when the client is dead.
   void end_all();
   // If the session has no unfinished put, zero-copy view or pin, calls end_all() and returns true.
   bool end_all_if_idle();
@@ -150,10 +151,12 @@ class Session {
   std::atomic<bool> hands_over{false};
   // If true, this session's blocks ignore the adaptive policy's hints and are evicted by LRU.
   std::atomic<bool> by_lru{false};
-  // `maps_pool` is true if the client has mapped the pool's memory. `mapping_lock` identifies the
-  // file lock by which a restarted node can tell that the mapping still exists (manifest.h). Both
-  // are set before the session is used.
+  // `maps_pool` is true if the client has mapped the node's shared memory. Set it before the
+  // session is used.
   bool maps_pool = false;
+  // A client holds a file lock while it maps the node's memory, so a restarted node can tell that
+  // the mapping still exists (manifest.h). `mapping_lock` identifies that lock. Set it before the
+  // session is used.
   uint64_t mapping_lock = 0;
   // Returns every slot that the session has reserved or leased, with its length.
   std::vector<std::pair<SlotId, uint64_t>> slots() const;
@@ -161,8 +164,8 @@ class Session {
   uint64_t num_granted() const;  // Returns the number of slots reserved by unfinished puts.
   Nanos first_lapse() const;     // Returns the earliest expiry time of any lease, or kNever.
   uint64_t num_leased() const;
-  // Returns the total number of keys, hits and misses alike, in the lookups that the client has not
-  // released yet.
+  // Returns how many keys count against the session's lease limit. Hits and misses both count,
+  // until the client releases the lookup's leases.
   uint64_t num_asked() const;
 
  private:
@@ -206,10 +209,12 @@ class Session {
   // Holds the ids of puts whose abort request arrived before their reserve request.
   std::deque<Id> given_up_;
   std::unordered_map<uint64_t, std::shared_ptr<LeaseBatch>> leases_;
-  uint64_t num_asked_ = 0;  // Sums LeaseBatch::weight() over leases_.
+  // `num_asked_` is the total number of keys in `leases_`. An empty lookup counts as one key.
+  uint64_t num_asked_ = 0;
   std::unordered_map<BlockKey, Pins, HashKey> pins_;
-  // Holds the keys that this session pinned with a deadline. Expired keys stay here, so that a late
-  // unpin is recognised and does not release someone else's persistent pin.
+  // `timed_keys_` lists the keys that this session pinned with a deadline, even after the pins
+  // expire. Without this list, a late unpin would look like a request to release another client's
+  // persistent pin.
   std::unordered_set<BlockKey, HashKey> timed_keys_;
   size_t pins_max_ = kPinsKept;
   // True once the session has ended. Requests that are still running must then release their slots.

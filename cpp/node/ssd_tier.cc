@@ -8,11 +8,11 @@ constexpr Nanos kUpkeep = 1'000 * kMillisecond;
 // save() waits at least this long for its last writes, even past its deadline.
 constexpr Nanos kFinishTimeout = 1'000 * kMillisecond;
 constexpr Nanos kPackTimeout = 2'000 * kMillisecond;
-// SSD quota enforcement spares blocks accessed within this time, since a get may still be reading
-// them.
+// A get may still be reading a block this long after the block's last access. Until then, the SSD
+// does not evict the block to enforce a quota.
 constexpr Nanos kLongGet = 5'000 * kMillisecond;
-// The journal stores each namespace's tenant under a key made of this character and the namespace's
-// digest.
+// The SSD's journal records which tenant owns each namespace. The key of such an entry is this
+// character followed by the namespace's hash.
 constexpr char kLabelKey = 't';
 
 TierRef to_tier(DiskRef ref) {
@@ -54,8 +54,8 @@ bool SsdTier::admits(uint64_t fingerprint, bool reused) {
   return disks_->on() && disks_->admits(fingerprint, reused);
 }
 
-// A tenant with a quota writes to regions of its own, so that evicting its oldest blocks frees
-// contiguous space.
+// Reserves SSD space for a block. A tenant with a quota gets its own areas of the disk, so that
+// evicting its oldest blocks frees contiguous space.
 Tier::Room SsdTier::reserve(uint64_t length, const Namespace& space, bool caller_waits) {
   const Tenant* const tenant = space.tenant.load();
   bool later = false;
@@ -107,7 +107,7 @@ void SsdTier::read(std::span<const TierBlock> blocks, const TierReader& reader) 
   std::vector<DiskFound> wanted(blocks.size());
   for (size_t i = 0; i < blocks.size(); ++i) {
     wanted[i] = {to_disk(blocks[i].ref), blocks[i].offset, {}};
-    // A read needs only the length, so the rest of the record is not copied.
+    // Copy only the block's length, because the disk read needs none of its other metadata.
     wanted[i].record.length = blocks[i].record.length;
   }
   disks_->read(wanted, reader);
@@ -275,8 +275,8 @@ void SsdTier::restore_pins() {
 }
 
 uint64_t SsdTier::save(Blocks& blocks, bool pool_is_kept, Nanos deadline) {
-  // Finish restoring the old pins first. That step erases pins from the journal, so running it
-  // later could erase the ones saved below.
+  // Some pins from the previous shutdown may not be restored yet, so restore them now. Restoring
+  // erases pins from the journal. If it ran later, it could erase the pins that we save below.
   restore_pins();
   // Switch the SSD to LRU eviction, because the code below protects blocks by their access times.
   disks_->end_plans();

@@ -1,5 +1,6 @@
-// SsdTier implements Tier on SSDs. It admits blocks, evicts old ones before their space is needed,
-// and saves and restores blocks across a restart. The regions, I/O and journal are in disk/.
+// SsdTier stores blocks that are evicted from DRAM on SSDs. It evicts its own old blocks before
+// their space is needed. It also keeps blocks across a restart. The disk layout and I/O are in
+// disk/.
 // Threads: any. One background thread evicts, and monitors failed disks.
 #pragma once
 
@@ -17,19 +18,20 @@ class SsdTier final : public Tier {
   explicit SsdTier(std::unique_ptr<Disks> disks) : disks_(std::move(disks)) {}
   ~SsdTier() override;
   Disks& disks() const { return *disks_; }
-  // At startup, the blocks in the disks' journals are restored in three steps:
-  //   1. begin_restore() takes each journal's disk-wide entries, and returns which journals are
-  //      valid.
-  //   2. restore() takes the entries of a few regions at a time, in any order and on any thread.
-  //   3. After end_restore(), pinned blocks are promoted and pinned again once their disk is
-  //      online.
+  // At startup, the node rebuilds its list of SSD blocks from each disk's journal. Call
+  // begin_restore(), restore() and end_restore(), in that order. This first step takes the
+  // journals' headers, and returns which journals are valid.
   std::vector<Disks::Restoring> begin_restore(
       Blocks& blocks, const std::vector<std::optional<JournalTable>>& heads);
+  // Restores the blocks listed in one part of a disk's journal. The parts may be restored in any
+  // order and on any thread.
   void restore(Blocks& blocks, size_t disk, const RegionLines& lines);
+  // Finishes the restore. Blocks that were pinned at shutdown are loaded into DRAM and pinned again
+  // once their disk is online.
   void end_restore(Blocks& blocks, Promoter& promoter);
-  // Saves DRAM blocks to the SSD at shutdown, newest first, until the deadline. A warm restart
-  // preserves DRAM, so it saves only blocks with a persistent pin. Returns the number of pinned
-  // blocks that will be lost.
+  // Saves DRAM blocks to the SSD at shutdown, newest first, until the deadline. If DRAM survives
+  // the restart (`pool_is_kept`), only blocks with a persistent pin are saved. Returns the number
+  // of pinned blocks that will be lost.
   uint64_t save(Blocks& blocks, bool pool_is_kept, Nanos deadline);
 
   void start(TierIndex& index, Callback wake_evictor, Callback room_freed) override;
@@ -75,7 +77,8 @@ class SsdTier final : public Tier {
   void restore_pins();
 
   const std::unique_ptr<Disks> disks_;
-  // Maps namespace digests to tenant labels between begin_restore() and end_restore().
+  // `labels_` holds each namespace's tenant and model name, as read from the journals at startup.
+  // end_restore() applies and clears them.
   JournalTable labels_;
   std::mutex pins_mutex_;      // Guards pins_, blocks_ and promoter_.
   std::vector<TierRef> pins_;  // Lists the blocks whose persistent pins are not restored yet.
