@@ -12,8 +12,8 @@ namespace kvstore {
 
 class Interrupt {
  public:
-  // This points to the Interrupt of the Python call that this thread is working on. It is null if
-  // the call cannot be interrupted.
+  // `mine` lets this thread check whether its Python caller has received Ctrl-C. It is null if the
+  // current call cannot be interrupted.
   static inline thread_local Interrupt* mine = nullptr;
 
   // Returns whether this thread's call has been interrupted.

@@ -25,8 +25,8 @@ namespace kvstore {
 
 enum class Placement : uint8_t { kAge, kLocal };
 
-// A put prefers the local node, unless that node evicts blocks too soon. Blocks must survive there
-// at least 80% as long as on the best node.
+// A put prefers the local node as long as that node does not evict too soon. For example, if unused
+// blocks survive up to 100 s on other nodes, they must survive at least 80 s on the local one.
 inline constexpr double kAgeShare = 0.8;
 
 // Hashes a host name (FNV-1a) to the id used in placement and on the wire. The id is never zero.
@@ -58,8 +58,10 @@ struct Candidate {
   bool slow = false;  // `slow` is true if the caller has found the node to be slow.
 
   // Returns how long an unused block survives on this node. A node with free space evicts nothing,
-  // so the result is infinite. It is very large if over-quota blocks would be evicted first.
+  // so the result is infinite.
   double age() const {
+    // A full node is still a good target if it can evict the blocks of a tenant that is over quota.
+    // This huge value ranks such a node just behind the nodes with free space.
     constexpr double kBeyondAnyAge = 1e20;
     if (load.free_bytes == 0 && load.excess_bytes > 0) return kBeyondAnyAge;
     return load.free_bytes > 0 ? std::numeric_limits<double>::infinity()
@@ -71,8 +73,8 @@ struct Candidate {
 // Otherwise a new, empty node would attract all puts and overload its NIC.
 inline constexpr double kFreeShareFactor = 2;
 
-// Treats nodes with free space as full for some keys, so that they do not attract all puts (see
-// kFreeShareFactor). A node that is the only one on the caller's host is exempt.
+// Keeps a new, empty node from attracting all puts. For a fraction of the puts, chosen by key hash,
+// this function pretends that the nodes with free space are full (see kFreeShareFactor).
 inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, uint64_t host) {
   double all = 0, with_space = 0;
   size_t num_local = 0;
@@ -85,13 +87,15 @@ inline void ration_free_space(const BlockKey& key, std::span<Candidate> nodes, u
   const double uniform = std::exp(-1 / draw(key, 0, 1));
   if (uniform * all <= kFreeShareFactor * with_space) return;
   for (Candidate& node : nodes) {
+    // Pretend that the node is full, unless it is the only node on the client's host.
     if (node.load.free_bytes > 0 && (node.host != host || num_local > 1))
       node.load = {.known = true};
   }
 }
 
-// Prefers nodes that can store the put without evicting blocks that the adaptive policy protects.
-// If there are none, it prefers the node with the most room.
+// The adaptive eviction policy marks some blocks as worth keeping. This function steers a put away
+// from nodes that would have to evict such blocks. If every node would have to, it favors the node
+// with the most room.
 inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   uint64_t most = 0;
   for (const Candidate& node : nodes) {
@@ -104,8 +108,8 @@ inline void prefer_spare_room(std::span<Candidate> nodes, uint64_t bytes) {
   }
 }
 
-// PlacementRule ranks the nodes for one put. Nodes with a lower group() are preferred, and weight()
-// sets a node's chance within its group.
+// PlacementRule ranks the nodes for one put. group() gives each node a priority, where 0 is best.
+// Among nodes of equal priority, the chance of being chosen is proportional to weight().
 class PlacementRule {
  public:
   PlacementRule(std::span<const Candidate> nodes, uint64_t host, Placement placement)
@@ -119,8 +123,8 @@ class PlacementRule {
       if (node.load.known) oldest_ = std::max(oldest_, node.age());
       if (node.load.known && node.host == host) local_ = std::max(local_, node.age());
     }
-    // Old nodes (wire protocol version 1) do not report how soon they evict. Ranking by that would
-    // give them no puts, so it is turned off.
+    // Old nodes (wire protocol version 1) do not report how long their blocks survive. They would
+    // rank last and get no puts, so spread the puts by capacity instead.
     if (any_unknown && !any_local) by_age_ = false;
   }
 
@@ -145,7 +149,7 @@ class PlacementRule {
   const uint64_t host_;
   bool by_age_;
   double oldest_ = 0;
-  // This is the longest time that an unused block survives on any node of the caller's host.
+  // `local_` is the longest time that an unused block survives on any node of the caller's host.
   double local_ = -1;
 };
 
@@ -155,8 +159,8 @@ class PlacementRule {
 inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate> nodes,
                                  uint64_t host, Placement placement = Placement::kAge) {
   const PlacementRule rule(nodes, host, placement);
-  // The sort keys are, in order: the node's health, whether a better node is on the same host,
-  // PlacementRule::group(), and the rendezvous hash score.
+  // Sort the nodes by health, then by placement priority, then by hash score. The bool is set later
+  // to spread replicas over hosts.
   std::vector<std::tuple<int, bool, int, double>> ranks;
   ranks.reserve(nodes.size());
   for (const Candidate& node : nodes) {
@@ -167,6 +171,7 @@ inline std::vector<size_t> place(const BlockKey& key, std::span<const Candidate>
   std::iota(order.begin(), order.end(), 0);
   const auto rank = [&](size_t node) { return ranks[node]; };
   std::ranges::stable_sort(order, {}, rank);
+  // Replicas should be on different hosts. Move each host's best node ahead of the remaining nodes.
   std::unordered_set<uint64_t> hosts;
   for (const size_t node : order) std::get<1>(ranks[node]) = !hosts.insert(nodes[node].host).second;
   std::ranges::stable_sort(order, {}, rank);

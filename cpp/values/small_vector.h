@@ -87,8 +87,8 @@ class SmallVector {
   size_t capacity_ = N;
 };
 
-// StripeItems lists the changes in one lock stripe of a node's block table. The list is usually
-// short, because keys are spread over many stripes.
+// A node's block table is split by key into 64 parts, called stripes. StripeItems lists the blocks
+// that have changed in one stripe. Keys spread over all stripes, so the list is usually short.
 template <class T>
 using StripeItems = SmallVector<T, 8>;
 

@@ -25,7 +25,7 @@ struct TierReader {
     kBuffered,
     kInTarget,
     kMissed,  // The read timed out, or the block is no longer in the tier.
-    kLost     // The read failed with an I/O error.
+    kLost     // An I/O error made the block unreadable.
   };
 
   Nanos deadline = kNever;

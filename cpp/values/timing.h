@@ -15,18 +15,18 @@ struct SessionTiming {
   // The first handshake needs several round trips, so it may take this long even if the client's
   // timeout_s is shorter.
   Nanos connect = 5'000 * kMillisecond;
-  // Background reconnects and health probes get at least this timeout. It can be short, because
-  // they are retried.
+  // A client allows at least this long for a background reconnect or health probe. A failed attempt
+  // is retried, so the timeout need not be generous.
   Nanos reconnect = 1'000 * kMillisecond;
   // A handshake moves on to the next master or network path after this long, if there is one.
   Nanos next_address = 1'000 * kMillisecond;
   // A client waits this long after a failed handshake. The backoff doubles with each failure.
   Nanos first_backoff = 10 * kMillisecond;
-  // After a request times out, the client waits at least this long before it opens the circuit
-  // breaker, because the node may only be busy.
+  // When a request times out, the node may only be busy. The client gives it at least this much
+  // more time to answer. After that, the circuit breaker makes calls to the node fail at once.
   Nanos silence = 100 * kMillisecond;
-  // Releasing a read lease blocks for at most this long. After that, the release is queued and sent
-  // later.
+  // A client spends at most this long telling a node to release a read lease. If that fails, the
+  // client sends the release later in the background.
   Nanos goodbye = 100 * kMillisecond;
   // Before it unmaps a dead node's pool, a client waits up to this long for running copies to
   // finish.
@@ -48,21 +48,22 @@ struct CallTiming {
   Nanos late_commit = 200 * kMillisecond;
   // `scan` is the minimum timeout for a call that scans a node's whole block table.
   Nanos scan = 10'000 * kMillisecond;
-  // `copy` is the minimum timeout for a transfer whose caller has set no deadline.
+  // A block transfer that has no deadline still times out after this long. The client's timeout_s
+  // applies instead if it is longer.
   Nanos copy = 30'000 * kMillisecond;
-  // A save waits up to this long for the same prompt's earlier blocks to be saved first.
+  // A prompt's blocks should be saved in order. A save therefore waits until the previous save has
+  // finished, or has run for this long.
   Nanos save_order = 50 * kMillisecond;
-  // Loads take priority over saves, but delay a save by at most this long, so that it cannot
-  // starve.
+  // A save pauses to let loads go first. It pauses for at most this long, so that it cannot starve.
   Nanos save_yield = 1'000 * kMillisecond;
 };
 
 // This struct holds the timings for a client that finds nodes through a master.
 struct ClusterTiming {
-  // A call that is waiting for a node or a replica polls at this interval.
+  // A client sleeps this long between retries, for example while it waits for a node to respond.
   Nanos cluster_retry = 10 * kMillisecond;
-  // A lookup gives the master at least this long to answer, and then asks the nodes directly. A
-  // very short lookup timeout overrides this minimum.
+  // A lookup gives the master at least this long to answer, and then asks the nodes directly. The
+  // value is capped at half of the lookup's timeout.
   Nanos master_turn = 50 * kMillisecond;
   // If clearing a namespace fails on one master, the client waits this long before it tries the
   // next, because a leader election may be in progress.
@@ -78,21 +79,21 @@ struct ClusterTiming {
   // A node caches the keys of a long prompt prefix for this long, so that the client need not send
   // them with every put.
   Nanos chain_ttl = 30'000 * kMillisecond;
-  // While a long prompt is being saved, its earlier blocks are marked as used this often, so that
-  // they are not evicted before the save ends.
+  // A long prompt is saved in many puts, and its first blocks could be evicted meanwhile. With
+  // adaptive eviction, the node marks those blocks as used at least this often.
   Nanos chain_stamp = 2'000 * kMillisecond;
-  // A client asks the master how full the nodes are at most this often, as part of a lookup. Large
-  // clusters use a longer interval.
+  // A client's lookups also ask the master how full the nodes are. The client reuses the answer for
+  // at least this long, and longer in a large cluster.
   Nanos load_ttl_min = 50 * kMillisecond;
-  // Before a put, a client asks the master how full the nodes are if its cached answer is older
-  // than this.
+  // To place a put, a client needs to know how full the nodes are. If its figures are older than
+  // this, it asks the master first.
   Nanos load_ttl_max = 1'000 * kMillisecond;
   // After the master reports that no node has room, the client waits this long before asking again.
   Nanos no_room_pause = 5 * kMillisecond;
   // A node is never marked as slow for a request that takes less than this, because CPU contention
   // alone can cause such a delay.
   Nanos slow_call = 10 * kMillisecond;
-  // A slow node is avoided this long before it is tried again.
+  // When a client finds that a node is slow, it avoids the node for this long and then tries again.
   Nanos avoid_min = 1'000 * kMillisecond;
   // Each time a node is found to be still slow, it is avoided for twice as long, up to this limit.
   Nanos avoid_max = 16'000 * kMillisecond;
@@ -105,8 +106,8 @@ struct NetworkTiming {
   Nanos stall_min = 50 * kMillisecond;
   // A stalled TCP path fails over after at most this long, even if the deadline is far away.
   Nanos stall_max = 200 * kMillisecond;
-  // A stalled control connection switches network paths after this long. That must happen before
-  // the client's health check (maintenance_idle) times out.
+  // When a client's main connection to a server stalls for this long, it moves to another network
+  // path. That must happen before the client's health check times out (maintenance_idle).
   Nanos control_stall = 900 * kMillisecond;
   // A failed network path is probed again after this backoff, which doubles with each failure.
   Nanos path_rest = 250 * kMillisecond;
@@ -157,8 +158,9 @@ struct ServerTiming {
   // A put waits up to this long for the master to index the new blocks. After that it returns with
   // visible=False, so that a dead master cannot stall puts.
   Nanos put_report = 50 * kMillisecond;
-  // If the master is far away, a put waits up to this much extra time for it. The total wait must
-  // stay below late_commit, or the client would time out first.
+  // A put waits for the master to index the new blocks. A distant master gets two round trips of
+  // extra time, up to this limit. The total wait must stay below late_commit, or the client would
+  // time out first.
   Nanos put_report_far = 145 * kMillisecond;
   // Before pinning blocks, a node asks the master how much of its quota the tenant has used. If
   // there is no answer within this time, the node uses the last known value.
@@ -176,8 +178,8 @@ struct MemberTiming {
   Nanos master_lookup_again = 2'000 * kMillisecond;
   // The handshake with a master and the join request may each take this long.
   Nanos join = 2'000 * kMillisecond;
-  // A node retries a lost master this often. The value must be below MasterTiming::settling, so
-  // that the node rejoins before a new master trusts its index.
+  // A node that has lost its master tries to reconnect this often. The value must be below
+  // MasterTiming::settling, the time that a new master gives the nodes to join.
   Nanos join_again = 1'000 * kMillisecond;
   // A node batches block changes for this long before it reports them to the master. It reports at
   // once if a put is waiting for the master's acknowledgement.
@@ -185,26 +187,29 @@ struct MemberTiming {
   // An idle node still reports to the master this often, because the master can send commands only
   // in its replies.
   Nanos orders_poll = 100 * kMillisecond;
-  // A node refreshes its block counts this often. This is also the heartbeat interval for masters
-  // on wire protocol version 1.
+  // A node recomputes the usage and hit statistics in its reports this often. If the master speaks
+  // wire protocol version 1, an idle node also sends its heartbeat this often.
   Nanos heartbeat = 500 * kMillisecond;
   // A node reconnects if a master does not answer within this time, because the master may have
   // moved to another address.
   Nanos report = 3'000 * kMillisecond;
   // A stopping node waits only this long for the reply to its final report.
   Nanos leave = 200 * kMillisecond;
-  // A node that is cut off from the masters for this long stops serving upserted objects, because
-  // they may be out of date. The value must be below MasterTiming::settling and --suspect-s.
+  // While a node is cut off from the masters, clients may overwrite objects without telling it. So
+  // after this long, the node stops serving namespaces that allow overwrites (upsert). The value
+  // must be below MasterTiming::settling and --suspect-s.
   Nanos listed_for = 2'900 * kMillisecond;
   // During a warm restart, a helper process keeps the DRAM pool alive. It must answer the node
   // within this time.
   Nanos pool_holder = 5'000 * kMillisecond;
-  // Nodes relay prefix-match statistics from one master to another. Statistics that could not be
-  // forwarded within this time are dropped.
+  // Masters do not connect to each other, so nodes forward hit statistics between them. A node
+  // drops statistics that it could not forward within this time.
   Nanos relay_ttl = 1'000 * kMillisecond;
-  // If a standby master serves a prefix match, the leader may learn of it up to this much later.
+  // The leading master learns from lookups which blocks to keep. News of a lookup at a standby
+  // master can take this long to reach the leader. Nodes protect blocks longer to cover that delay.
   Nanos relay_delay = 2'000 * kMillisecond;
-  // A node falls back to LRU if the master sends no new adaptive eviction plan for this long.
+  // With adaptive eviction, the master keeps telling each node which blocks to evict. A node falls
+  // back to LRU if it gets no update for this long.
   Nanos plan_ttl = 2'000 * kMillisecond;
   // A recurring warning is logged at most once per this interval.
   Nanos warn_again = 60'000 * kMillisecond;
@@ -215,27 +220,29 @@ struct MemberTiming {
 struct CopyTiming {
   // A copy between nodes fails if it makes no progress for this long, and is then rescheduled.
   Nanos pull = 2'000 * kMillisecond;
-  // A copy or report that stalls for this long fails over to another network path, if there is one.
+  // When a node's connection to another node or a master stalls for this long, the node tries
+  // another network path.
   Nanos pull_stall = 500 * kMillisecond;
-  // A node that receives a replica waits up to this long for DRAM to be freed by eviction to the
-  // SSD.
+  // A full node makes room for an incoming replica by moving other blocks to its SSD. The replica
+  // waits up to this long for that room.
   Nanos pull_room = 500 * kMillisecond;
-  // A node that sends a replica waits up to this long to read it from the SSD. The value must be
-  // below the receiver's timeout, `pull`.
+  // In a copy between nodes, the source waits up to this long to read the blocks from its SSD. The
+  // value must be below the destination's timeout, `pull`.
   Nanos pull_ssd = 1'000 * kMillisecond;
   // To limit its bandwidth, a node that sends replicas may ask the receiver to pause for up to this
   // long.
   Nanos pull_pause_max = 10'000 * kMillisecond;
-  // A node closes the connections over which it fetches replicas once they have been idle this
-  // long.
+  // A node connects to other nodes to copy blocks from them. It closes those connections after this
+  // much idle time.
   Nanos pull_idle = 2'000 * kMillisecond;
-  // A node rejects a replica that takes longer than this to arrive. This limits how long it must
-  // keep the tombstones of deleted blocks.
+  // A replica in transit could bring back a deleted block, so nodes remember deleted keys for a
+  // while. To bound that time, a node rejects any replica that takes longer than this to arrive.
   Nanos copy_ttl = 30'000 * kMillisecond;
-  // A node waits this long after a put before it marks the block's other replicas as used, because
-  // the client may still be writing them.
+  // Right after a put, the client may still be writing the block's other replicas. The node waits
+  // this long before it asks the master to check for missing replicas.
   Nanos replica_wait = 1'000 * kMillisecond;
-  // Accesses to a block are propagated to its other replicas at least this often.
+  // When a block is read, its node tells the master, which marks the other replicas as used too. To
+  // limit traffic, the node reports each block once per period. The period is at most this long.
   Nanos use_period_max = 60'000 * kMillisecond;
   // A node detects hot blocks by counting reads over a window of this length.
   Nanos hot_window = 2'000 * kMillisecond;
@@ -250,23 +257,23 @@ struct CopyTiming {
 struct MasterTiming {
   // A new master gives nodes this long to join before it treats its index as complete.
   Nanos settling = 3'000 * kMillisecond;
-  // Block deletions stop waiting for a node that has been unresponsive for this long, so that they
-  // finish within 30 s.
+  // Deleting a block normally waits for every node. Once a node has been unresponsive for this
+  // long, deletions go ahead without it. They therefore finish within 30 s.
   Nanos absence = 29'000 * kMillisecond;
-  // Deletions eventually skip an unresponsive node. The master stops sending readers to that node
-  // this much earlier, so that they cannot see deleted blocks. The value must exceed location_ttl +
-  // master_tick.
+  // When a node stays unresponsive, deletions go ahead without it, so it may keep deleted blocks.
+  // Clients must stop reading from the node first. The master gives them this much advance notice.
+  // The value must exceed location_ttl + master_tick.
   Nanos fence = 2'000 * kMillisecond;
   // A namespace is dropped after this long without blocks or clients. The value must exceed the
   // time that a client needs to reconnect.
   Nanos idle_namespace = 5'000 * kMillisecond;
   // A master checks this often for nodes that have stopped reporting.
   Nanos master_tick = 250 * kMillisecond;
-  // If the master's periodic checks are more than this far apart, the master assumes that it was
-  // paused itself. The pause does not count towards the nodes' timeouts.
+  // A gap this long between the master's periodic checks means that the master itself was paused.
+  // The pause does not count towards the nodes' timeouts.
   Nanos tick_gap = 1'000 * kMillisecond;
-  // If the master process was paused for this long, its index may be outdated. It then gives the
-  // nodes time to report again, as it does after startup.
+  // If the master process was paused for this long, its index may be outdated. The master then
+  // gives the nodes time to report again, as it does after startup.
   Nanos master_asleep = 2'000 * kMillisecond;
   // A node counts as slow for this long after a client has reported it as slow.
   Nanos slow_node_ttl = 30'000 * kMillisecond;
@@ -282,8 +289,8 @@ struct MasterTiming {
   // The master waits at most this long for a restarting node before it re-replicates the node's
   // blocks.
   Nanos restart_max = 600'000 * kMillisecond;
-  // If blocks still lack replicas after a round of re-replication, the master retries after this
-  // backoff.
+  // If re-replication leaves some blocks with too few replicas, the master waits at least this long
+  // before it tries again.
   Nanos rescan_min = 1'000 * kMillisecond;
   // The backoff between re-replication attempts doubles up to this limit.
   Nanos rescan_max = 60'000 * kMillisecond;
@@ -291,15 +298,16 @@ struct MasterTiming {
   Nanos plan_silence = 1'000 * kMillisecond;
   // Masters exchange their prefix-match statistics this often.
   Nanos share_counts = 500 * kMillisecond;
-  // Another master's prefix-match statistics are dropped if it sends no update for this long.
+  // A master drops another master's hit statistics after this long without an update.
   Nanos shared_counts_ttl = 10'000 * kMillisecond;
-  // An admin command waits up to this long until every node has answered or is marked unresponsive.
+  // An admin command waits up to this long for the cluster to confirm a change, such as a revoked
+  // access token.
   Nanos admin_nodes = 5'000 * kMillisecond;
   // An admin command that clears a namespace waits up to this long for the nodes, unless the caller
   // sets a deadline.
   Nanos admin_clear = 10'000 * kMillisecond;
-  // A node's report can arrive up to this long after the node has stopped, so such a report does
-  // not prove that it is running.
+  // A node's last heartbeat may reach the master up to this long after the node has stopped. A
+  // check of whether the node still runs must therefore wait for a later heartbeat.
   Nanos last_report = 500 * kMillisecond;
 };
 
@@ -310,15 +318,16 @@ struct EtcdTiming {
   // A request to etcd times out after this long, which leaves time to try another etcd member
   // before the lease expires.
   Nanos request = 1'500 * kMillisecond;
-  // This is the TTL of the leader's etcd lease, after which a dead leader is replaced. It must be a
-  // whole number of seconds.
+  // `lease` is the TTL of the leader's etcd lease. A dead leader is replaced after this long. The
+  // value must be a whole number of seconds.
   Nanos lease = 5'000 * kMillisecond;
   // A leader relies on its lease for only this long, which leaves a margin for clock drift.
   Nanos leads = 4'000 * kMillisecond;
-  // A master treats the state that it has read from etcd as current for this long.
+  // A master trusts its last read from etcd for this long. After that, it assumes that it may have
+  // missed a change, such as a cleared namespace.
   Nanos holds = 2'000 * kMillisecond;
-  // A master that knows fewer nodes than another master is considered out of date after this long.
-  // Brief differences are normal while nodes join.
+  // A master may briefly know fewer nodes than another master, for example while nodes join. If
+  // that lasts this long, the master counts as out of date and may not lead.
   Nanos behind = 2'500 * kMillisecond;
 };
 
@@ -336,7 +345,7 @@ struct Timing {
 
 inline constexpr Timing kDefaultTiming;
 
-// A stalled control connection must switch network paths before the client's health check times
+// A stalled connection must move to another network path before the client's health check times
 // out.
 static_assert(kDefaultTiming.network.control_stall < kDefaultTiming.session.maintenance_idle);
 // During a put, the node must give up on the master before the client gives up on the node.
@@ -345,11 +354,11 @@ static_assert(kDefaultTiming.server.put_report + kDefaultTiming.server.put_repor
 // Every running node must have time to join a new master before that master treats its index as
 // complete.
 static_assert(kDefaultTiming.member.join_again < kDefaultTiming.master.settling);
-// A partitioned node must stop serving upserted objects before a new master lets clients overwrite
-// them.
+// A new master soon lets clients overwrite objects. By then, a node that is cut off from the
+// cluster must have stopped serving its old copies.
 static_assert(kDefaultTiming.member.listed_for < kDefaultTiming.master.settling);
-// Clients must stop reading from an unresponsive node before deletions skip it, or they could read
-// deleted blocks.
+// When a node stays unresponsive, deletions go ahead without it. Clients must stop reading from the
+// node before then, or they could read deleted blocks.
 static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master_tick <
                   kDefaultTiming.master.fence &&
               kDefaultTiming.master.fence < kDefaultTiming.master.absence);
@@ -357,8 +366,8 @@ static_assert(kDefaultTiming.cluster.location_ttl + kDefaultTiming.master.master
 static_assert(kDefaultTiming.copies.pull_ssd < kDefaultTiming.copies.pull);
 // A node that is being drained must wait long enough for the masters to elect a new leader.
 static_assert(kDefaultTiming.etcd.lease < kDefaultTiming.copies.drain_election);
-// A client must be able to reconnect before the master drops its namespace as idle, or marks the
-// node as unreachable.
+// A client that loses a connection needs time to reconnect. Meanwhile, the master must not drop the
+// client's namespace as unused, or declare a node unreachable.
 static_assert(kDefaultTiming.session.reconnect < kDefaultTiming.master.idle_namespace &&
               kDefaultTiming.session.reconnect < kDefaultTiming.master.unreachable_after);
 // A client must be able to report an unreachable node again before its previous report expires.
