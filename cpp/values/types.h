@@ -20,18 +20,18 @@ inline constexpr size_t kFrameBytes = size_t{2} << 20;
 // Every block in the DRAM pool is aligned to a cache line.
 inline constexpr size_t kSlotAlign = 64;
 inline constexpr size_t kKeyBytes = 32;
-// A BlockKey starts with a hash of this many bytes, which covers the block and its whole prefix.
+// The first 28 bytes of a BlockKey are a hash of the block's tokens and of its whole prefix.
 inline constexpr size_t kChainBytes = 28;
-// `kTextKeyBytesMax` limits a key that is given as str or bytes.
+// A key that the user passes as a Python str or bytes may be at most 512 bytes long.
 inline constexpr size_t kTextKeyBytesMax = 512;
-// A block without a known KV layout gets one checksum per this many bytes.
+// If a block's KV layout is unknown, each 1 MiB of the block gets its own checksum.
 inline constexpr size_t kOpaquePartBytes = size_t{1} << 20;
-// One call takes at most this many blocks, so that a block's position in its prompt fits into 16
-// bits.
+// One request, such as a put or a get, handles at most 65,536 blocks. A block's position in its
+// prompt therefore fits into 16 bits.
 inline constexpr size_t kBatchBlocksMax = 65536;
-// A node's block table is split into this many stripes, each with its own lock.
+// A node's block table is split by key into 64 sub-tables, called stripes. Each has its own lock.
 inline constexpr size_t kStripes = 64;
-// Within one lock stripe of a node's block table, entries are numbered with 24 bits.
+// A node's block table consists of 64 sub-tables. An entry's index in its sub-table has 24 bits.
 inline constexpr size_t kStripeEntriesMax = size_t{1} << 24;
 inline constexpr uint64_t kBlockBytesMax = uint64_t{1} << 40;
 
@@ -42,7 +42,7 @@ static_assert(kFrameBytes % kSlotAlign == 0);
 
 struct BlockKey {
   std::array<uint8_t, kKeyBytes> bytes{};
-  // This loop is inlined, whereas comparing the std::arrays would call memcmp.
+  // Comparing the std::arrays would call memcmp. This loop is inlined, so it avoids that call.
   bool operator==(const BlockKey& other) const {
     uint64_t differ = 0;
     for (size_t at = 0; at < kKeyBytes; at += 8) {
@@ -80,8 +80,8 @@ struct HashKey {
   size_t operator()(const BlockKey& key) const { return hash_key(key, 0); }
 };
 
-// A batch lookup prefetches this many keys ahead, with two loads per key. More would not help,
-// because a CPU has only about twenty loads in flight.
+// A lookup of many keys prefetches 10 keys ahead. Each key needs two memory loads, and a CPU can
+// run only about 20 loads at once, so looking further ahead would not help.
 inline constexpr size_t kPrefetchAhead = 10;
 
 // TierKind says in which tier a node stores a block. The values are part of the wire protocol.
@@ -103,7 +103,7 @@ using Extents = SmallVector<Extent, 1>;
 // A block is checksummed in parts, such as one per layer, and each part has its own CRC32C.
 using Checksums = SmallVector<uint32_t, 2>;
 
-// An Id is 128 random bits that identify, for example, a put attempt, a read ticket or a session.
+// An Id is 128 random bits that identify, for example, a put attempt or a client's session.
 struct Id {
   uint64_t high = 0;
   uint64_t low = 0;
@@ -128,57 +128,65 @@ struct BlockRecord {
   // `space` points to the digest of the block's namespace. Digests are interned, so comparing the
   // pointers is enough.
   const std::string* space = nullptr;
-  uint32_t version = 0;  // `version` is the namespace version that the block belongs to.
+  // `version` is the namespace's version when the block was stored. Clearing a namespace increments
+  // its version, which invalidates the older blocks.
+  uint32_t version = 0;
   uint64_t length = 0;
   uint64_t part_bytes = 0;
-  std::vector<uint32_t> parts;  // This list holds the CRC32C of each part of the block.
+  std::vector<uint32_t> parts;  // `parts` holds one CRC32C for every `part_bytes` of the block.
   std::string text;  // `text` is the original text of a string key, and is empty for other keys.
   Stamp used = 0;
-  uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
+  uint8_t replicas = 1;  // `replicas` is the number of copies that the cluster should hold.
   // `kept` is true if the block has a persistent pin, which protects it from eviction across
   // restarts.
   bool kept = false;
 };
 
-// RecordUse holds the values that a block's record had before touch() updated it.
+// Tier::touch() marks a block on the SSD as recently used. It returns the block's previous metadata
+// in a RecordUse.
 struct RecordUse {
   Stamp used = 0;
   uint64_t length = 0;
   uint8_t replicas = 1;
 };
 
-// EvictionClass is the adaptive policy's eviction hint for a block (eviction/planned_order.h).
+// The `adaptive` eviction policy decides in advance which blocks to keep and which to evict first.
+// EvictionClass is its decision for one block (eviction/planned_order.h).
 enum class EvictionClass : uint8_t { kUnclassified, kRetain, kEvictFirst };
-// PlanTerms says how long the adaptive policy's eviction decisions are valid, and which block ages
-// they cover.
+// The `adaptive` eviction policy decides in advance which blocks to keep. PlanTerms says when those
+// decisions expire, and when a block counts as too old to keep.
 struct PlanTerms {
   Nanos until = 0;
-  // `horizon` is the last-access time of the oldest block that plain LRU would still hold.
+  // LRU would already have evicted any block last used before `horizon`. Such blocks are evicted
+  // first, except for those that the `adaptive` policy chose to keep.
   Stamp horizon = 0;
-  // The adaptive policy no longer tracks blocks last accessed before this time. They are therefore
-  // evicted first, even if it once chose to retain them.
+  // The `adaptive` eviction policy has forgotten all blocks last used before `retained_since`.
+  // Those blocks are evicted first, even if the policy once chose to keep them.
   Stamp retained_since = 0;
 };
 
 // NodeLoad describes how soon a node would evict new blocks. It is used to choose the node for a
 // put (placement.h).
 struct NodeLoad {
-  // This is false for nodes on wire protocol version 1, which do not report their load.
+  // `known` is true if the node reports its load. Nodes on wire protocol version 1 never do.
   bool known = false;
-  // `eviction_age` is the time since the next block to be evicted was last accessed.
+  // `eviction_age` estimates how long an unused block survives on this node. It includes the time
+  // on SSD if the SSD accepts every block that DRAM evicts.
   Nanos eviction_age = 0;
-  // A node with free bytes need not evict anything, so its `eviction_age` is treated as infinite.
+  // `free_bytes` is how much more the node can store before it must evict. While there is free
+  // space, placement assumes that blocks survive forever on this node.
   uint64_t free_bytes = 0;
   bool draining = false;
   // `ssd_age` is how long an unused block survives on the SSD tier. It is 0 until the tier is full.
   Nanos ssd_age = 0;
-  // `excess_bytes` is the total by which tenants exceed their quotas. Those bytes are evicted
-  // first.
+  // `excess_bytes` is all the unpinned DRAM that over-quota tenants hold on this node, not just the
+  // amount above their quotas. Their blocks are evicted first. A tenant counts only if its unpinned
+  // blocks fill at least 1/8 of the node's DRAM.
   uint64_t excess_bytes = 0;
   void fields(auto& c) { c(known)(eviction_age)(free_bytes)(draining)(ssd_age)(excess_bytes); }
-  // `spare_bytes` is how much more the node can store without evicting a block that the adaptive
-  // policy wants to retain. Nodes report it since wire protocol version 3.
   static constexpr uint64_t kUnbounded = UINT64_MAX;
+  // `spare_bytes` is how much more the node can store before it must evict a block that the
+  // `adaptive` policy wants to keep. Nodes report it since wire protocol version 3.
   uint64_t spare_bytes = kUnbounded;
 };
 

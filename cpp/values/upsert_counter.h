@@ -1,27 +1,29 @@
-// An upsert counter lets a node detect that objects were overwritten while it was unreachable. It
-// is needed if the masters keep no persistent list of nodes.
+// An upsert overwrites an object, so a node that is offline at the time keeps a stale value.
+// Normally the masters tell the node when it returns, but they need a persistent node list for
+// that. Without such a list, the node finds out from a per-namespace "upsert counter".
 //
-// The upsert counter is stored as the version number of an empty helper namespace, because
-// namespace versions are already persistent.
+// The counter that reveals missed upserts must survive restarts. Namespace versions already do, so
+// the counter is stored as the version of a second, empty namespace.
 //
-//   1. Node B becomes unreachable while the counter is 0.
-//   2. Before its next upsert, a client increments the counter three times on the other nodes.
-//   3. B returns, and sees the counter jump from 0 to 3. Skipped values mean that B may have missed
-//      upserts, so it drops the namespace's objects.
+// A node detects missed upserts by a jump in the counter. For example:
+//   1. Node B goes offline while the counter is 1.
+//   2. Before an upsert, a client sets the counter to 2, 3 and then 4 on the other nodes.
+//   3. B returns, and sees the counter jump from 1 to 4. It drops the namespace's objects.
 //
-// Three increments ensure that a returning node sees a gap, even if an earlier, failed attempt had
-// already raised its counter to 1.
+// A returning node detects missed upserts only if its counter is at least 2 behind the other nodes.
+// A failed upsert may have left it 1 ahead of them. A client therefore increments their counters
+// three times.
 //
-// A node that cannot reach a master may be missing upserts. It therefore stops serving all
-// namespaces that use upsert.
+// While a node is cut off from the masters, clients may overwrite its objects on other nodes. The
+// node therefore stops serving every namespace that tracks overwrites with this counter.
 #pragma once
 
 #include <string>
 
 namespace kvstore {
 
-// Maps a namespace's digest to the digest of the helper namespace that stores its upsert counter,
-// and vice versa.
+// Nodes detect missed overwrites in a namespace through a counter, which is stored in a second,
+// empty namespace. Given the digest of either namespace, returns the digest of the other.
 inline std::string upsert_counter_of(std::string digest) {
   for (char& byte : digest) byte = static_cast<char>(~byte);
   return digest;

@@ -22,8 +22,8 @@
 namespace kvstore {
 namespace {
 
-// This is the kernel's IFF_LOWER_UP flag, which glibc does not define. It reports link changes up
-// to a second sooner than IFF_RUNNING.
+// kHasCarrier is the kernel's IFF_LOWER_UP flag, which glibc does not define. It says whether the
+// link is up. IFF_RUNNING says so too, but can lag by a second.
 constexpr unsigned kHasCarrier = 1 << 16;
 
 std::string ip_text(const sockaddr* address) {
@@ -61,8 +61,8 @@ struct Lookups {
     std::vector<std::string> ips;
   };
   const pid_t pid = getpid();
-  // In a forked child, this points to the parent's Lookups object. The child cannot use that
-  // object, because its DNS threads do not survive the fork.
+  // DNS threads do not survive a fork, so a child process creates its own Lookups object.
+  // `from_parent` points to the inherited object, which the child never uses or frees.
   Lookups* from_parent = nullptr;
   std::mutex mutex;
   std::map<std::string, Name> names;  // Guarded by mutex.

@@ -10,8 +10,8 @@
 namespace kvstore {
 
 // Returns the host's IP addresses, or an empty list with `*error` set. getaddrinfo() has no
-// timeout, so each name is resolved on its own thread. If the name server is slow, the host's last
-// known addresses are returned.
+// timeout, so it runs on a background thread while the caller waits with a deadline. If DNS is
+// slow, the caller gets the host's last known addresses.
 std::vector<std::string> resolve_host(const std::string& host, const Deadline& wait,
                                       std::string* error);
 
@@ -44,8 +44,8 @@ std::string peer_ip(int socket);
 // Returns the name of the local NIC that has this address, or "" if there is none.
 std::string nic_with(const std::string& ip);
 std::string peer_name(int socket);  // Returns the peer's IP address and port, for logging.
-// Returns a local IP address that other hosts can reach, or "" if there is none. An address on the
-// same NIC as the given address is preferred.
+// Returns a local IP address that other hosts can reach, or "" if there is none. The argument
+// `beside` is another local IP address, whose NIC is tried first.
 std::string own_ip(bool ipv6, const std::string& beside);
 
 }  // namespace kvstore

@@ -40,10 +40,10 @@ class Revocations {
     const auto at = generations_.find(tenant);
     return at == generations_.end() ? 0 : at->second;
   }
-  // Returns a change counter, which starts at 1 and rises whenever a generation does.
+  // Returns a counter that starts at 1, and rises whenever a new token revocation is recorded.
   uint64_t changes() const { return changes_.load(); }
-  // Returns all token revocations if any has changed since the caller's last call, or else an empty
-  // list. The caller keeps `*seen` between calls.
+  // Returns the full list of token revocations if it has changed since the caller's last call.
+  // Otherwise returns an empty list. The caller keeps `*seen` between calls.
   std::vector<wire::Revocation> all_if_changed(uint64_t* seen) const {
     if (*seen == changes()) return {};
     const std::lock_guard lock(mutex_);

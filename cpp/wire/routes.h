@@ -24,9 +24,9 @@ class Routes {
   Descriptor socket_;
 };
 
-// Returns whether the kernel's settings make it safe to bind a socket to this NIC. With the
-// defaults, another NIC on the same subnet may answer ARP requests for it, so packets would arrive
-// on the wrong NIC.
+// Returns whether the kernel's settings make it safe to bind a socket to this address's NIC. By
+// default, Linux lets any NIC on the subnet answer ARP requests for the address. Packets could then
+// arrive on another NIC, and the bound socket would miss them.
 bool stands_alone(const LocalAddress& local);
 // Makes an accepted socket reply through the NIC that the client connected to. If several NICs
 // share a subnet, the kernel would otherwise send all replies through the first one.

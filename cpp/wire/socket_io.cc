@@ -14,14 +14,16 @@
 namespace kvstore {
 namespace {
 
-// The kernel accepts at most this many iovecs in one system call (IOV_MAX).
+// The kernel accepts at most 1,024 iovecs in one system call (IOV_MAX).
 constexpr size_t kIovecsMax = 1024;
-constexpr size_t kDescriptorsMax = 4;  // One message can pass this many file descriptors.
+// One message on a unix socket carries at most four file descriptors.
+constexpr size_t kDescriptorsMax = 4;
 
 bool would_block(int error) { return error == EAGAIN || error == EWOULDBLOCK; }
 
-// Returns the flags for the next send or receive. A blocking call could run past a deadline that is
-// close, so in that case this function waits with ppoll() and returns MSG_DONTWAIT.
+// Returns the flags for the next send or receive. That call may block for 50 ms (kIoSlice), which
+// is too long if the deadline comes sooner. In that case, this function does the waiting with
+// ppoll(), and returns MSG_DONTWAIT.
 int wait_if_close(int fd, short events, const Deadline& wait) {
   if (wait.deadline == kNever) return 0;
   const Nanos left = wait.deadline - monotonic_now();
@@ -158,7 +160,8 @@ Delivery delivery_of(int fd) {
   tcp_info info{};
   memcpy(&info, words, std::min(sizeof info, sizeof words));
   const uint32_t not_sent = words[kNotSentAt];
-  // If data stays unsent although the peer's receive window has room, the route is probably down.
+  // The kernel normally sends data as soon as the peer has room for it. If the peer has room and
+  // the data is still unsent, the route is probably down.
   const bool stuck = not_sent > 0 && words[kWindowAt] >= std::min(not_sent, info.tcpi_snd_mss);
   return {info.tcpi_unacked == 0 && not_sent == 0, info.tcpi_unacked > 0 || stuck,
           std::min(info.tcpi_last_ack_recv, info.tcpi_last_data_recv) * kMillisecond,

@@ -278,7 +278,7 @@ Descriptor listen_one(int family, const sockaddr* address, socklen_t bytes, std:
   return socket;
 }
 
-// Returns false only if it is certain that no process listens on this unix socket.
+// Returns whether a process is listening on this unix socket. When in doubt, returns true.
 bool answers(const sockaddr_un& address) {
   const Descriptor probe(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0));
   if (!probe) return true;

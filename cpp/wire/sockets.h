@@ -98,7 +98,7 @@ struct Via {
   std::string ip, nic;
   bool operator==(const Via&) const = default;
 };
-// Binds a socket to a NIC. Before Linux 5.7, this does nothing unless the process has CAP_NET_RAW.
+// Binds a socket to a NIC. Before Linux 5.7, this needs CAP_NET_RAW. A failure is ignored.
 void bind_to_nic(int fd, const std::string& nic);
 
 // Returns a connected blocking socket whose system calls time out after kIoSlice. On failure,
@@ -125,9 +125,10 @@ bool idle_and_alive(int fd);
 // from a busy peer, because a busy peer's kernel still acknowledges data.
 struct Delivery {
   bool drained = true;  // If true, the peer has acknowledged every byte written.
-  // If true, the socket is waiting for a TCP acknowledgement, not merely blocked by flow control.
+  // `awaited` is true if we expect a TCP acknowledgement from the peer. Data that is only waiting
+  // for room in the peer's receive buffer does not count.
   bool awaited = false;
-  Nanos quiet = 0;  // No packet has arrived for this long.
+  Nanos quiet = 0;  // `quiet` is the time since the last packet from the peer.
   Nanos round_trip = 0;
 };
 Delivery delivery_of(int fd);
@@ -150,7 +151,8 @@ std::optional<Descriptor> accept_from(int listener, bool* exhausted);
 
 // PeerProcess identifies the process at the other end of a unix socket.
 struct PeerProcess {
-  pid_t pid = 0;  // The pid is zero if the process is in another container's PID namespace.
+  // `pid` is 0 if the process is in another container's PID namespace, or if no pidfd is available.
+  pid_t pid = 0;
   // `inode` is the pidfd's inode number, which is unique per process since Linux 6.9.
   uint64_t inode = 0;
   // The pidfd becomes readable when the process dies. It is unset if the kernel provides none.

@@ -16,7 +16,7 @@ class Token {
  public:
   struct Secrets {
     std::string current;  // The secret is empty if no token is configured.
-    // This is a second secret that the server accepts during a token rotation.
+    // During a token rotation, the server accepts this second secret as well as the current one.
     std::optional<std::string> also;
   };
 

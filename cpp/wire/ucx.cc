@@ -15,10 +15,10 @@ namespace kvstore {
 
 namespace {
 
-constexpr unsigned kMajor = 1, kMinor = 10;  // We request this version of the UCX API.
+constexpr unsigned kMajor = 1, kMinor = 10;  // We request version 1.10 of the UCX API.
 constexpr std::pair kRdmaRelease(1U, 16U);
 constexpr int kPauseMs = 50;
-// This is the largest OS page size that we expect (on aarch64).
+// The largest OS page size that we expect is 64 KiB, on aarch64.
 constexpr uint64_t kPageBytesMax = 65536;
 
 // This struct holds the process-wide UCX state. If loading UCX or opening a NIC fails, the next
@@ -27,7 +27,7 @@ struct Opened {
   std::atomic_flag has_warned;  // The warning about multiple UCX copies is logged only once.
   std::mutex mutex;
   // The mutex guards the fields below.
-  std::string beside;  // This is the path of an alternative UCX library, set by Fabric::look_at().
+  std::string beside;  // `beside` is the path of a UCX library that came with a Python package.
   std::unique_ptr<const UcxLibrary> library;
   std::map<std::string, std::weak_ptr<Fabric>> fabrics;  // The key is the NIC's name.
 };
@@ -108,8 +108,7 @@ Fabrics Fabric::open_all(std::string* error) {
   return fabrics;
 }
 
-// Lists the active RDMA NICs that UCX may use. If there are none, it lists the TCP devices instead,
-// but only if the user has named several in UCX_NET_DEVICES.
+// Lists the NICs to open with UCX, which are normally the active RDMA NICs.
 bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
   if (!open_context("", error)) return false;
   const std::string printed = resources();
@@ -122,6 +121,7 @@ bool Fabric::list_nics(std::vector<std::string>* nics, std::string* error) {
              nics->front() + "; install UCX 1.16 or later (conda-forge has it), or set UCX_TLS=tcp";
     return false;
   }
+  // On a host without RDMA, the user may name several TCP devices in UCX_NET_DEVICES. List those.
   if (nics->empty() && ucx_settings("_NET_DEVICES").find(',') != std::string::npos)
     *nics = devices_in(printed, false);
   return true;
@@ -171,8 +171,8 @@ bool Fabric::open_context(const std::string& devices, std::string* error) {
   if (checks_routes && ucx_settings("_REACHABILITY_MODE").empty() &&
       !set("IB_ROCE_REACHABILITY_MODE", "all", "try all routes"))
     return false;
-  // Shorten UCX's receive queues to save memory (4,096 buffers of 8 KiB by default). This is safe
-  // because RDMA reads do not use those queues.
+  // By default, each UCX receive queue holds 4,096 buffers of 8 KiB. RDMA reads do not use those
+  // queues, so shorten them to save memory.
   if (is_rdma(nic_) && ucx_settings("_RX_QUEUE_LEN").empty() &&
       !set("IB_RX_QUEUE_LEN", "512", "shorten its queues"))
     return false;
@@ -184,8 +184,8 @@ std::string Fabric::resources() const {
   return printed_by([&](FILE* to) { library_.print_context(context_, to); });
 }
 
-// Reopens the UCX context without AWS EFA devices, unless the user has asked for them. EFA is
-// unsafe because a failed read may still overwrite its buffer later.
+// On AWS EFA devices, a failed read may still overwrite its buffer later. This function therefore
+// reopens UCX without those devices. A user can keep them by naming `srd` in UCX_TLS.
 bool Fabric::leave_out_srd(std::string* error) {
   const std::string printed = resources();
   has_srd_ = printed.find(" srd/") != std::string::npos;
@@ -363,8 +363,8 @@ bool Fabric::is_lent(Range range) const {
   });
 }
 
-// Splits reads at the boundaries of registered memory regions. A read that crossed a boundary would
-// make UCX register both regions again.
+// Our memory is registered for RDMA in pieces. If one read wrote into two pieces, UCX would
+// register that memory a second time. This function therefore splits reads where the pieces meet.
 std::vector<Fabric::Copy> Fabric::within_regions(std::span<const Copy> copies) const {
   std::vector<Copy> parts;
   parts.reserve(copies.size());

@@ -5,7 +5,8 @@
 // Each NIC has its own Fabric, because a UCX connection that spans several NICs cannot recover when
 // one of them fails.
 //
-// An RDMA NIC has two UCX workers: one for incoming reads, and one for outgoing reads.
+// We create two UCX workers per RDMA NIC. Peers read our memory through one, and we read theirs
+// through the other.
 //
 // Over TCP, each connection has its own UCX worker, because destroying the worker is the only way
 // to close its sockets.
@@ -13,8 +14,8 @@
 // Data is always pulled by the receiver, never pushed by the sender. A slow sender therefore cannot
 // overwrite a buffer after the receiver has timed out.
 //
-// A Fabric is thread-safe. It owns its connections, its memory registrations and a progress thread,
-// which also serves peers' reads on transports that lack one-sided reads.
+// The Fabric class is thread-safe. It owns its UCX connections, its memory registrations and a
+// thread that polls UCX. If a peer cannot read our memory directly, that thread sends it the data.
 #pragma once
 
 #include <atomic>
@@ -38,7 +39,7 @@ namespace kvstore {
 struct UcxLibrary;
 struct MessageOrigin;
 
-// Transfers through a staging buffer move this many bytes at a time.
+// An RDMA bounce buffer normally holds 8 MiB. Larger transfers pass through it in pieces.
 inline constexpr uint64_t kStagingBufferBytes = uint64_t{8} << 20;
 
 class Fabric;
@@ -46,11 +47,11 @@ using Fabrics = std::vector<std::shared_ptr<Fabric>>;
 
 class Fabric : public std::enable_shared_from_this<Fabric> {
  public:
-  // Sets the file path of a UCX library that may be loaded instead of the system's (see
-  // UcxLibrary::open). Call this before the first open().
+  // Tells kvstore the path of a UCX library that came with a Python package. UcxLibrary::open()
+  // chooses between that library and the system's. Call this before the first open().
   static void look_at(const std::string& path);
-  // Returns the process-wide fabric for `nic`. If `nic` is empty, UCX selects the devices. On
-  // failure, returns null and sets `*error`.
+  // Returns the Fabric (our UCX context) for `nic`, which the whole process shares. If `nic` is
+  // empty, UCX selects the devices. On failure, returns null and sets `*error`.
   static std::shared_ptr<Fabric> open(std::string* error, const std::string& nic = "");
   // Returns one fabric per NIC, or a single default fabric if no NIC is found. A NIC that fails to
   // open is skipped with a warning. If none opens, the result is empty and `*error` is set.
@@ -85,9 +86,9 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   // This flag is true once the node's whole memory pool is registered with this NIC. Until then,
   // each RDMA read would have to register its own buffer.
   std::atomic<bool> has_pool{false};
-  // This flag is true while memory is being registered for RDMA, which can hold the mutex for
-  // minutes. Readers wait on the flag instead of blocking on the mutex, so that they can still time
-  // out.
+  // Clients before version 0.4 need the node's whole memory pool registered for RDMA in one call.
+  // That call can hold mutex_ for minutes, and `is_held_up` is true meanwhile. read() polls this
+  // flag before it locks mutex_, so that it can still time out.
   std::atomic<bool> is_held_up{false};
 
   // A StagingBuffer is an RDMA bounce buffer. It lives as long as the Fabric, because registering
@@ -114,11 +115,11 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint8_t* target;
     uint64_t source;  // The source is an address in the peer's memory.
     uint64_t bytes;
-    const std::string* key;  // The remote key must cover the whole source range.
+    const std::string* key;  // `key` is the peer's RDMA rkey. It must cover all the bytes to read.
   };
-  // Reads from the peer at `address`, and returns kDone if every copy completed. Cancelling an RDMA
-  // read closes the connection, so reads in flight may run briefly past the deadline
-  // (timing.network.rdma_finish).
+  // Reads memory from the peer at `address`, and returns kDone if every copy completed. The call
+  // may return slightly after the deadline. The only way to cancel an RDMA read is to close the
+  // connection, so reads in flight get extra time to finish (timing.network.rdma_finish).
   Io read(const std::string& address, std::span<const Copy> copies, const Deadline& wait);
 
  private:
@@ -126,8 +127,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     uint64_t source;
     uint64_t bytes;
   };
-  // This struct is a connection to one peer. Concurrent reads share an RDMA connection, because it
-  // is slow to set up. Without RDMA, each concurrent read uses a separate connection.
+  // A UcxConnection connects to one peer. An RDMA connection is slow to set up, so concurrent reads
+  // share it. A TCP connection serves one read at a time.
   struct UcxConnection {
     const UcxLibrary& library;
     const std::string address;
@@ -136,31 +137,35 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
     void* worker = nullptr;
     void* endpoint = nullptr;  // The endpoint is null once it has been closed.
     std::string lanes;
-    bool reads = false;  // If true, the connection supports one-sided reads.
+    bool reads = false;  // `reads` is true if we can read the peer's memory directly, as with RDMA.
     bool lost = false;
     bool used = false;
     size_t users = 0;
-    size_t posted = 0;   // This is the number of UCX requests in flight.
-    size_t awaited = 0;  // The current read still needs this many replies.
-    // This is the number of replies that the peer has yet to send, including replies to abandoned
-    // reads.
+    size_t posted = 0;  // `posted` is the number of UCX requests in flight.
+    // Without RDMA, we request byte ranges and the peer sends one reply per range. `awaited` is the
+    // number of replies that the current read is waiting for.
+    size_t awaited = 0;
+    // `owed` is the number of replies that are still due from the peer. It includes replies to
+    // reads that have timed out or been cancelled.
     size_t owed = 0;
-    Nanos moved = 0;  // This is the time of the connection's last activity.
-    // This is the sequence number of the latest read request. Replies with any other number are
-    // dropped.
+    Nanos moved = 0;  // `moved` is the time of the connection's last activity.
+    // `question` is the sequence number of our latest read request. Replies with any other number
+    // are dropped.
     uint32_t question = 0;
     std::vector<Range> ranges;
     std::vector<Copy> asked;
-    std::map<std::string, void*> keys;  // This cache maps packed remote keys to unpacked ones.
+    // UCX must unpack a peer's RDMA rkey before using it. `keys` caches the unpacked rkeys.
+    std::map<std::string, void*> keys;
   };
   struct Reading {  // This struct counts the RDMA requests that one read() call has in flight.
     UcxConnection& connection;
     size_t posted = 0;
   };
   struct Answer;
-  // Emulated reads use these active-message ids for their requests and replies.
+  // Without RDMA, a reader sends a request and the peer replies with the data. kQuestion and
+  // kAnswer are the UCX message ids of the request and the reply.
   static constexpr unsigned kQuestion = 1, kAnswer = 2;
-  // A UCX worker is polled at most this many times in a row, because polling holds the mutex.
+  // Polling UCX holds mutex_ and blocks other threads, so a polling loop stops after 64 rounds.
   static constexpr int kStepsMax = 64;
   static constexpr std::chrono::microseconds kLookAtReads{20};
 
@@ -173,7 +178,7 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool list_nics(std::vector<std::string>* nics, std::string* error);
   using Handler = int8_t(void* of, const void* header, size_t header_bytes, void* data,
                          size_t bytes, const MessageOrigin* origin);
-  // Creates a UCX worker. The optional `handle` callback receives the active messages of type `id`.
+  // Creates a UCX worker. If `handle` is set, UCX calls it for each incoming message of type `id`.
   bool open_worker(void** worker, unsigned id, Handler* handle, void* of, std::string* error) const;
   bool worked(int8_t status, const char* what, std::string* error) const;
   // Registers memory with UCX and packs its remote key. REQUIRES: mutex_ is held.
@@ -192,7 +197,8 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   std::shared_ptr<UcxConnection> open_connection(const std::string& address);
   bool open_endpoint(UcxConnection& connection);
   void give_connection(std::shared_ptr<UcxConnection> connection);
-  // Closes expired connections. Returns false if replies to abandoned reads are still outstanding.
+  // Closes connections that are broken or no longer needed. Returns false while an idle connection
+  // still expects replies, for example to a read that timed out.
   bool drain();
   bool outlives_idling(UcxConnection& connection);
   void cut(UcxConnection& connection);
@@ -200,15 +206,15 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool is_lent(Range range) const;
   std::vector<Copy> within_regions(std::span<const Copy> copies) const;
   void* key_of(UcxConnection& connection, const std::string& packed);
-  // post() and ask() start as many of `copies` as they can, in order, and return how many they
-  // started.
+  // post() starts RDMA reads, whereas ask() requests the data with a message. Both work through
+  // `copies` in order, and return how many they could start.
   size_t post(Reading& reading, std::span<const Copy> copies);
   size_t ask(UcxConnection& connection, std::span<const Copy> copies);
   // UCX calls posted_done() when a request completes. The last argument is the request's
   // UcxConnection.
   static void posted_done(void* request, int8_t status, void* of);
-  // UCX calls read_done() when a one-sided read completes. The last argument is the caller's
-  // `Reading` struct.
+  // UCX calls read_done() when an RDMA read completes. The last argument points to the `Reading`
+  // struct that counts the caller's unfinished reads.
   static void read_done(void* request, int8_t status, void* of);
   static Handler answer, take_answer;
 
@@ -221,20 +227,22 @@ class Fabric : public std::enable_shared_from_this<Fabric> {
   bool knows_gpus_ = false;
   bool has_srd_ = false;
   void* context_ = nullptr;
-  void* server_ = nullptr;  // Peers read our memory through this worker.
-  void* reader_ = nullptr;  // This worker reads from all peers. It is null unless the NIC has RDMA.
-  int wake_ = -1;           // This descriptor becomes readable when server_ has work.
-  std::atomic<int> wanted_{0};  // This many threads are waiting for mutex_.
+  void* server_ = nullptr;      // Peers read our memory through this worker.
+  void* reader_ = nullptr;      // All our RDMA reads use this UCX worker. Without RDMA, it is null.
+  int wake_ = -1;               // This descriptor becomes readable when server_ has work.
+  std::atomic<int> wanted_{0};  // `wanted_` is the number of threads that are waiting for mutex_.
   std::mutex mutex_;            // Every call into UCX must hold this mutex.
   bool stopping_ = false;
   // Peers may read these registered regions, stored as (address, bytes).
   std::multiset<std::pair<uint64_t, uint64_t>> lent_;
-  size_t answering_ = 0;  // This is the number of replies that are still being sent to peers.
-  // Idle and shared connections are kept here, with the most recently used one last.
+  size_t answering_ = 0;  // `answering_` counts the replies that we are still sending to peers.
+  // `connections_` lists the connections that a new read may use, with the most recently used last.
+  // An RDMA connection stays listed while in use, because reads can share it.
   std::deque<std::shared_ptr<UcxConnection>> connections_;
   std::vector<std::unique_ptr<StagingBuffer>> staging_buffers_;
   std::vector<StagingBuffer*> idle_;
-  size_t num_workers_ = 0;  // This many connections have a private worker.
+  // Each non-RDMA connection has its own UCX worker. `num_workers_` counts those workers.
+  size_t num_workers_ = 0;
   std::thread thread_;
 };
 

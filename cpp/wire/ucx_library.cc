@@ -127,7 +127,7 @@ bool is_srd_asked_for() {
 }
 
 std::string lanes_in(const std::string& printed, bool* reading) {
-  // GPU-only lanes are skipped, because blocks are stored in host memory.
+  // Skip UCX's GPU-only transports, because blocks are stored in host memory.
   constexpr std::array kGpuLanes{"cuda_", "gdr_copy", "rocm_", "ze_"};
   std::string readers, all;
   for (size_t at = printed.find("lane["); at != std::string::npos; at = printed.find("lane[", at)) {

@@ -67,10 +67,11 @@ struct HandlerOptions {
 // These bits of RequestOptions::mask say which fields are set.
 inline constexpr uint32_t kCallbackField = 2, kOfField = 4, kFlagsField = 16;
 inline constexpr uint32_t kCloseAtOnce = 1;  // This flag closes an endpoint without flushing it.
-// These send flags give the receiver a reply endpoint, and force UCX's eager protocol.
+// kWithOrigin lets the receiver of a UCX message reply to the sender. kEager makes UCX send the
+// data at once, without a rendezvous handshake.
 inline constexpr uint32_t kWithOrigin = 1, kEager = 2;
-// These flags describe a received UCX message. kOriginThere means that it has a reply endpoint, and
-// kStillToCome means that its data has not arrived yet.
+// UCX sets kOriginThere on a received message if we can reply to the sender. It sets kStillToCome
+// if the message's data has not arrived yet.
 inline constexpr uint64_t kOriginThere = 1, kStillToCome = 1 << 17;
 
 inline constexpr int8_t kUcxDone = 0, kUcxUnderWay = 1;  // UCX's error statuses are negative.
@@ -114,8 +115,9 @@ struct UcxLibrary {
   // Loads UCX permanently, or returns null and sets `*error`. If the process has already loaded
   // UCX, that copy is used.
   //
-  // The library at the given path is normally loaded only if the system has no UCX. The exception
-  // is NIXL's bundled UCX, which is preferred so that the process does not load two copies.
+  // `beside` is the path of a UCX library from a Python package. Normally it is only a fallback for
+  // a system without UCX. If that package is NIXL, we prefer its library, so that NIXL and kvstore
+  // share one copy of UCX.
   static std::unique_ptr<const UcxLibrary> open(const std::string& beside, std::string* error);
 };
 
@@ -123,8 +125,8 @@ struct UcxLibrary {
 // only the last one is notified of munmap() and the others keep stale RDMA registrations.
 std::vector<std::string> loaded_ucx_copies();
 
-// A non-blocking UCX call returns a request, null if it has already completed, or a small negative
-// error code cast to a pointer.
+// A non-blocking UCX call normally returns a pointer to its pending request. Null means that the
+// call has already finished. A small negative value is an error code.
 inline bool is_failure(const void* request) {
   const auto number = reinterpret_cast<intptr_t>(request);
   return number < 0 && number >= -100;
@@ -142,16 +144,17 @@ std::vector<std::string> devices_in(const std::string& printed, bool rdma);
 // cancelled read may still write to its buffer.
 bool is_srd_asked_for();
 
-// Parses UCX's description of an endpoint, and returns the lanes that support one-sided reads. If
-// none does, returns all lanes and sets `*reading` to false.
+// Returns the transports of a UCX connection that can read the peer's memory directly. If none can,
+// returns all its transports and sets `*reading` to false.
 //
-// UCX prints each lane like "lane[0]: 1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
+// `printed` is UCX's description of the connection. It has one line per transport, such as
+// "lane[0]: 1:rc_mlx5/mlx5_0:1.0 md[0] -> ... rma_bw#0".
 std::string lanes_in(const std::string& printed, bool* reading);
 
 // Returns the UCX environment variables whose names end in `ending`, in the form "UCX_TLS=tcp".
 std::string ucx_settings(const std::string& ending = "");
-// Both peers must agree on the UCX variables with this suffix. Otherwise UCX may abort a process
-// when the other's first message arrives.
+// The UCX_*_ERROR_HANDLING environment variables must be the same on the client and the node.
+// Otherwise UCX may abort the process that receives the first message.
 inline constexpr const char* kUcxMustAgree = "_ERROR_HANDLING";
 
 }  // namespace kvstore
