@@ -4,17 +4,21 @@
 // by position in the prompt. Later blocks get lower stamps, so that a prompt is evicted from its
 // end.
 //
-// Each policy keeps lists sorted by stamp, and decides which list holds a block and which list
-// supplies the next victim:
-//   lru           has one list.
-//   2q            has one list for blocks that were never reused, and one for blocks that were
-//                 reused or returned soon after eviction. Victims come from the first list while it
-//                 holds more than half of the blocks.
-//   lfu           has one list per access count, and evicts the least used blocks first.
-//   length_aware  is like lfu, but blocks late in a prompt count as older. It is meant for studies:
-//                 a put that has to evict finds its own just-used blocks first in line.
-//   adaptive      is like lru, but on a node the eviction hints move blocks between three lists
-//                 (plan.h, eviction/planned_order.h).
+// Every eviction policy keeps its blocks in one or more lists, sorted by last access. The policies
+// differ in which list a block joins, and in which list they evict from first.
+//
+// The lru policy has a single list.
+//
+// The 2q policy has two lists: one for new blocks and one for reused blocks. It evicts new blocks
+// while they are the majority. A block that is put again soon after its eviction counts as reused.
+//
+// The lfu policy has one list per access count, and evicts the least used blocks first.
+//
+// The length_aware policy is like lfu, but treats blocks late in a prompt as older. It is meant
+// only for experiments, because a put into a full cache tends to evict its own prompt's blocks.
+//
+// The adaptive policy marks blocks as "retain" or "evict first" (plan.h). A node uses these marks
+// to divide its blocks among three LRU lists (eviction/planned_order.h).
 #pragma once
 
 #include <atomic>
@@ -35,25 +39,28 @@ inline Stamp make_stamp(uint64_t batch, size_t depth) {
   return (batch << kDepthBits) | (((Stamp{1} << kDepthBits) - 1) - depth);
 }
 inline constexpr Stamp kNoStamp = UINT64_MAX;
-// The length_aware policy evicts the ends of long prompts sooner. It adds a penalty to each block's
-// age: the block's index in the prompt times this many requests.
+// The length_aware policy evicts the ends of long prompts sooner. It treats each block of a prompt
+// as 100 requests older than the block before it.
 inline constexpr uint64_t kBatchesPerBlock = 100;
-// This is the length_aware policy's age penalty per block in a cluster, in microseconds.
+// In a cluster, block ages are measured in microseconds. There, the length_aware policy treats each
+// block of a prompt as 0.1 s older than the block before it.
 inline constexpr uint64_t kClockedBatchesPerBlock = 100'000;
-// The access clock starts at this value, so that the length_aware policy can subtract from any
-// access time without underflow.
+// The length_aware policy makes blocks look older by subtracting from their access times. The LRU
+// clock starts well above zero to leave room for that.
 inline constexpr uint64_t kFirstBatch = kBatchesPerBlock << kDepthBits;
 
 enum class PolicyKind : uint8_t { kLru, kTwoQueues, kLfu, kLengthAware, kAdaptive };
 inline constexpr std::string_view kPolicies[] = {"lru", "2q", "lfu", "length_aware", "adaptive"};
 
-// PolicyRule holds the settings and counters that all stripes' policies share. It is thread-safe.
+// A node has many Policy objects, one for each partition of its block table. PolicyRule holds the
+// settings and counters that they share. It is thread-safe.
 class PolicyRule {
  public:
   explicit PolicyRule(PolicyKind of, uint64_t aging = kBatchesPerBlock, bool has_plan = false)
       : kind(of), batches_per_block(aging), planned(has_plan) {}
   unsigned num_lists() const;
-  // Returns the list to evict from. If that list is empty, the caller tries the following ones.
+  // A policy may keep several lists of blocks. This returns the list to evict from first. If that
+  // list is empty, the caller tries the next one.
   unsigned first(SizeClass size_class) const;
 
   const PolicyKind kind;
@@ -62,44 +69,46 @@ class PolicyRule {
 
  private:
   friend class Policy;
-  // For the 2q policy, these counters track the size of its two lists, and how many blocks were
-  // evicted without ever being reused.
+  // `held_` counts the blocks on the 2q policy's two lists (new and reused), for each size class.
   std::atomic<int64_t> held_[kNumClasses + 1][2] = {};
   std::atomic<int64_t> all_held_{0};
+  // `gone_` counts the blocks that the 2q policy evicted before they were ever reused.
   std::atomic<int64_t> gone_{0};
-  // The 2q policy keeps a bounded history of evictions. Those with a sequence number up to this
-  // value have left the history.
+  // The 2q policy numbers its evictions, and remembers only the recent ones. `forgotten_` is the
+  // highest number that it has forgotten.
   std::atomic<int64_t> forgotten_{0};
 };
 
-// Each stripe of the block table has one Policy, guarded by that stripe's lock.
+// A node's block table is split into partitions (stripes), and each has its own Policy. Callers
+// must hold that partition's lock.
 class Policy {
  public:
   explicit Policy(PolicyRule& rule)
       : rule_(rule), num_lists_(rule.num_lists()), lists_((kNumClasses + 1) * num_lists_) {}
 
   // Adds a block. `name` is the key's hash, which lets the 2q policy recognise a recently evicted
-  // block. Set the `returns` flag if the block is known to be reused, as after a read from the SSD.
+  // block. Pass `returns = true` for a block that is being reused, such as one read back from SSD.
   void insert(uint32_t id, SizeClass size_class, Stamp stamp, uint64_t name, bool returns);
   // Updates a block's last-access time. The `used` flag says whether the access counts as a cache
   // hit.
   void touch(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
   void erase(uint32_t id, SizeClass size_class);
-  // Reinserts a block that erase() took off its list.
+  // Makes a block evictable again after erase(). Unlike insert(), this keeps its access count.
   void put_back(uint32_t id, SizeClass size_class, Stamp stamp, bool used);
-  // Assigns a block to another list. Call this only between erase() and put_back().
+  // Chooses which LRU list put_back() will add the block to. Call erase() on the block first.
   void set_list(uint32_t id, unsigned list) { list_numbers_[id] = static_cast<uint8_t>(list); }
   unsigned list_number(uint32_t id) const { return list_numbers_[id]; }
-  // Call this after erase() if the block was evicted, so that the 2q policy recognises the block if
-  // it is put again.
+  // Remembers an evicted block, so that the 2q policy can recognise it in a later put. Call erase()
+  // first.
   void evicted(uint32_t id, uint64_t name);
 
-  // victim() returns the next block to evict from a list, and oldest() its last-access time. For an
-  // empty list they return nullopt and kNoStamp.
+  // Returns the next block to evict from a list, or nullopt if the list is empty.
   std::optional<uint32_t> victim(SizeClass size_class, unsigned list) const;
+  // Returns the last-access time of the list's next victim, or kNoStamp if the list is empty. The
+  // length_aware policy reports an earlier time for blocks late in a prompt.
   Stamp oldest(SizeClass size_class, unsigned list) const;
   Stamp stamp_of(uint32_t id) const { return nodes_[id].stamp; }
-  // Returns the number of blocks on all lists, which the table's audit checks.
+  // Returns the total number of blocks. The block table uses this in its consistency check.
   size_t size() const { return size_; }
   std::string audit() const;
 
@@ -113,20 +122,21 @@ class Policy {
   struct List {
     uint32_t newest = kNone;
     uint32_t oldest = kNone;
-    // Holds the most recently inserted block. The next insert starts searching there, because a
-    // prompt's blocks sort next to each other.
+    // `hint` is the block that was inserted last. The next block of the same prompt belongs right
+    // beside it, which saves searching the sorted list.
     uint32_t hint = kNone;
   };
   List& list_of(uint32_t id, SizeClass size_class) {
     return lists_[size_class * num_lists_ + list_numbers_[id]];
   }
-  // Returns whether this access moves the block up to the next list.
+  // The 2q and lfu policies keep separate lists for blocks with more hits. Returns whether this
+  // access promotes the block to such a list.
   bool rises(uint32_t id, bool used) const {
     return used && list_numbers_[id] + 1U < num_lists_ && !rule_.planned;
   }
-  // An Anchor remembers where a long prompt's previous block was inserted into the LRU list.
-  // Appended blocks inherit the prompt's old access time (node/registered_prefixes.h), so finding
-  // their position would otherwise take a slow search.
+  // When a put extends a long prompt, the new blocks may get the prompt's old access time
+  // (node/registered_prefixes.h). They then belong deep inside the LRU list, which is slow to
+  // search. An Anchor points to the prompt's previous block, so the search can start there.
   struct Anchor {
     uint32_t id = kNone;
     const List* list = nullptr;
@@ -142,8 +152,8 @@ class Policy {
   std::vector<Node> nodes_;            // The index is the block's id.
   std::vector<uint8_t> list_numbers_;  // Maps a block's id to the list that it is on.
   std::vector<List> lists_;
-  // This hash table maps an access time to the position where a block with that time was last
-  // inserted. A collision overwrites the older entry.
+  // `anchors_` remembers the last inserted block of each long prompt. It is a hash table keyed by
+  // the prompt's access time. A collision overwrites the older entry.
   std::vector<Anchor> anchors_;
   size_t size_ = 0;
   // This is the 2q policy's ghost list of blocks that were evicted without being reused. It maps

@@ -17,7 +17,7 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
   const auto missing =
       std::ranges::find_if(names, [this](uint64_t name) { return !ids_.contains(name); });
   used.hits = static_cast<size_t>(missing - names.begin());
-  // The steps mirror a real client's: a match, a lookup of any hits, and a put of the whole prompt.
+  // Do what a real client does: look up the prefix, read the cached blocks, then put the prompt.
   if (plan_) plan_for(names, time);
   if (used.hits > 0) ++batch_;
   for (size_t depth = 0; depth < used.hits; ++depth)
@@ -41,8 +41,8 @@ PolicyCache::Used PolicyCache::use(std::span<const uint64_t> names, uint64_t tim
     ids_.emplace(names[depth], id);
     policy_.insert(id, kOnlyClass, stamp, names[depth], false);
   }
-  // Apply the eviction hints that were issued before these blocks were stored. Go backwards, so
-  // that the prompt's last block is evicted first.
+  // Tell the adaptive policy that each block is now stored, and record whether it wants to keep
+  // that block. Go backwards, so that the prompt's last block is evicted first.
   for (size_t depth = plan_ ? names.size() : 0; depth-- > 0;)
     set_hint(ids_.at(names[depth]), plan_->moved(key_of(names[depth]), true));
   while (ids_.size() > capacity_) evict(&used.evicted);

@@ -1,7 +1,7 @@
 // PolicyCache simulates a node's cache without storing any KV data. It runs the real eviction
 // policy on the same sequence of accesses that a node would see.
 //
-// Threads: one.
+// PolicyCache is not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -18,7 +18,7 @@ namespace kvstore {
 
 class PolicyCache final : public Plan::Store {
  public:
-  // `ssd_share` is the fraction of the capacity that is on SSD, as in Plan::Room.
+  // `capacity` is in blocks, and `ssd_share` is the fraction of it that is on SSD.
   PolicyCache(PolicyKind kind, size_t capacity, double ssd_share = 0)
       : rule_(kind), policy_(rule_), capacity_(capacity), ssd_share_(ssd_share) {
     if (kind == PolicyKind::kAdaptive) plan_ = std::make_unique<Plan>(*this, 0);
@@ -33,7 +33,7 @@ class PolicyCache final : public Plan::Store {
   Used use(std::span<const uint64_t> names, uint64_t time = 0);
   // A smaller capacity takes effect at the next use().
   void set_capacity(size_t capacity) { capacity_ = capacity; }
-  // Removes the blocks that match the predicate, and resets the adaptive policy's eviction plan.
+  // Removes the blocks that match the predicate. The adaptive policy also forgets what it learned.
   void remove_if(const std::function<bool(uint64_t name)>& goes);
   bool follows_plan() const { return plan_ != nullptr && plan_->is_active(); }
 
@@ -48,14 +48,14 @@ class PolicyCache final : public Plan::Store {
   Policy policy_;
   size_t capacity_;
   double ssd_share_;
-  std::unique_ptr<Plan> plan_;  // The plan is null unless the policy is adaptive.
+  std::unique_ptr<Plan> plan_;  // `plan_` runs the adaptive policy. It is null for other policies.
   uint64_t batch_ = kFirstBatch;
   std::unordered_map<uint64_t, uint32_t> ids_;
-  std::vector<uint64_t> names_;  // Maps a block's id to its hash.
+  std::vector<uint64_t> names_;  // `names_[i]` is the key hash of block number i.
   std::vector<uint32_t> vacant_;
-  // In hints_, 0 means no hint and kRetain means retain. Larger values are positions in
-  // evict_first_.
   static constexpr uint64_t kRetain = 1;
+  // `hints_` holds the adaptive policy's decision for each block: 0 for none, or kRetain to keep
+  // it. A larger value means "evict first", and is the block's key in the `evict_first_` map.
   std::vector<uint64_t> hints_;
   std::map<uint64_t, uint32_t> evict_first_;
   uint64_t last_hint_ = kRetain;

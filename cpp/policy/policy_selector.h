@@ -1,14 +1,11 @@
-// PolicySelector decides whether the adaptive plan or LRU is the active policy, by comparing their
-// hits on each prompt.
+// PolicySelector switches eviction between the adaptive policy and LRU. It compares how many hits
+// each of them would get on the same prompts.
 //
-// The inactive policy takes over once it has accumulated enough extra hits (a CUSUM test). To
-// filter out noise, the extra hits must exceed both a fraction of the cache's capacity and several
-// whole prompts.
+// We switch between adaptive eviction and LRU once the unused policy has a clear lead in hits (a
+// CUSUM test). A small lead could be noise. It must therefore reach 1/16 of the cache's capacity,
+// and also four prompts' worth of blocks.
 //
-// The eviction plan must beat LRU by a margin to stay active, because bad evictions show up as
-// misses only much later. The margin grows with the number of new blocks and with the plan's recent
-// advantage.
-// Threads: one at a time.
+// PolicySelector is not thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -21,7 +18,7 @@ class PolicySelector {
  public:
   struct Blocks {
     double asked = 0, never_seen = 0;
-    double gained = 0;  // The gain is the plan's hits minus LRU's hits.
+    double gained = 0;  // `gained` is the adaptive policy's hits minus LRU's hits.
   };
   void count(const Blocks& prompt, double capacity) {
     const double keep =
@@ -29,6 +26,9 @@ class PolicySelector {
     recent_ = {recent_.asked * keep + prompt.asked, recent_.never_seen * keep + prompt.never_seen,
                recent_.gained * keep + prompt.gained};
     const double surplus = prompt.gained - kGainMin * prompt.asked;
+    // A bad eviction shows up as a miss only much later. To stay in use, the adaptive policy must
+    // therefore beat LRU by a margin: `due` extra hits for each new block. The better it has done
+    // recently, the larger the margin.
     const double due =
         std::clamp(kDueShare * recent_.gained / (recent_.never_seen + 1), 0.0, kDueMax);
     const double evidence = is_active_ ? due * prompt.never_seen - surplus : surplus;
@@ -44,12 +44,13 @@ class PolicySelector {
  private:
   static constexpr double kEnoughShare = 1.0 / 16, kEnoughPrompts = 4;
   static constexpr double kGainMin = 0.005, kDueShare = 0.25, kDueMax = 0.5;
-  // Hit counts are averaged over a window of kRecentPrompts prompts or kRecentFills turnovers of
-  // the cache, whichever is longer.
+  // Hit counts are averaged over about the last 256 prompts. For a large cache the window is
+  // longer: it covers enough prompts to fill the cache four times.
   static constexpr double kRecentPrompts = 256, kRecentFills = 4;
-  Blocks recent_;  // These totals decay exponentially.
-  // Both sums count how many more hits the inactive policy got than the active one. The first is in
-  // blocks, and the second in prompts.
+  Blocks recent_;  // `recent_` sums the block counts of past prompts, with exponential decay.
+  // We compare adaptive eviction with LRU while only one of them is in use. These fields hold the
+  // other one's lead in hits, with a bias towards LRU. For example, 5 extra hits on a 10-block
+  // prompt add about 5 to `blocks_` and 0.5 to `prompts_`.
   double blocks_ = 0, prompts_ = 0;
   bool is_active_ = false;
 };

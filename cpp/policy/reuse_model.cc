@@ -8,16 +8,17 @@
 namespace kvstore {
 namespace {
 
-// Blocks are counted in groups of similar age. Two groups are merged once their ages differ by less
-// than 1/16.
+// Blocks are counted in groups of similar age. Two groups merge once their ages are within about 6%
+// (1/16) of each other.
 constexpr Ticks kCohortShare = 16;
-// A reuse rate below 1 in 1000 is treated as zero, because it could come from hash collisions in
-// the table of evicted blocks (ghosts.h).
+// A hash collision with an evicted block (ghosts.h) looks like a reuse. If fewer than 1 in 1000
+// accesses are reuses, the model therefore assumes that nothing is reused.
 constexpr double kNoiseShare = 1000;
-// Expected hits on old blocks are discounted by 20% for each doubling of age. This breaks near-ties
-// in LRU order, so that noise does not pick the victim.
+// When two old blocks are about equally likely to be reused, noise would decide which is evicted.
+// We want the older one to go, as in LRU. An old block's value therefore drops by 20% each time its
+// age doubles.
 constexpr double kDiscountPerBin = 0.946;
-// Each reuse rate is smoothed over this many age bins on either side.
+// The reuse rate in each bin of the age histogram is averaged with three bins on either side.
 constexpr unsigned kSmoothBins = 3;
 
 }  // namespace
@@ -31,12 +32,11 @@ void ReuseModel::begin_wait(Class of, Ticks since, int64_t blocks) {
   num_waits_ += static_cast<double>(blocks);
 }
 
-// Adds a block with the backdated access time `since`. This is the exact inverse of removing such a
-// block, so it calls end_wait() with a count of -1.
 void ReuseModel::join_wait(Class of, Ticks since, Ticks now) {
   if (classes_[of] == nullptr) return;
   std::vector<Cohort>& cohorts = classes_[of]->cohorts;
   if (cohorts.empty() || since < cohorts.front().since) cohorts.insert(cohorts.begin(), {since, 0});
+  // end_wait() normally removes blocks from the model. With a count of -1, it adds one.
   end_wait(of, since, now, -1, false);
   ++num_waits_;
 }
@@ -62,8 +62,8 @@ void ReuseModel::count_wait(OneClass& one, Ticks since, Ticks now, int64_t block
   one.counts.waited[last] += weight * static_cast<double>(to - start_of(last));
 }
 
-// Counts the idle time of one class's blocks up to `now`, and merges groups of blocks that have
-// similar ages.
+// Some blocks are still waiting for their next access. This adds their idle time so far to the
+// statistics. It also merges groups of blocks that now have similar ages.
 void ReuseModel::settle(OneClass& one, Ticks now) const {
   size_t kept = 0;
   for (const Cohort cohort : one.cohorts) {
@@ -107,12 +107,12 @@ ReuseModel::Bins ReuseModel::Counts::rates(const Bins& prior, double prior_block
   return result;
 }
 
-// Computes the hit density (expected hits per unit of time in the cache) for each block age. It
-// assumes that a block is kept for whatever duration maximises that density.
+// Computes, for each block age, the expected hits per unit of time in the cache. That ratio depends
+// on how much longer the block is kept, so we pick the duration with the best ratio.
 ReuseModel::Densities ReuseModel::densities(const Bins& rates, Ticks late) {
   struct AgeRange {
-    // These are a block's expected values within the age range. `worth` is `hits` discounted by
-    // age, and `ticks` is the time spent in the cache.
+    // `hits` is the chance that a block is reused within this range of ages, and `ticks` is its
+    // expected idle time there. `worth` is `hits` with a discount for old age.
     double hits, worth, ticks;
   };
   std::array<AgeRange, kBins> later;

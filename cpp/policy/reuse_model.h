@@ -1,10 +1,14 @@
-// ReuseModel learns how soon the blocks of each class are reused. From that it derives their hit
-// density: the hits that a block of a given age is expected to get per tick in the cache.
+// ReuseModel learns how soon blocks are reused, so that the adaptive policy can evict the least
+// valuable ones. A block's value is its *hit density*: its expected hits per unit of time in the
+// cache. Blocks from similar prompts form a *class*, and each class has its own statistics.
 //
-// A *wait* is the time between two accesses of a block, cached or not. For each class and age, the
-// reuse rate is the number of reuses divided by the total time waited. This is a hazard rate, so
-// unfinished waits do not bias it.
-// Threads: one at a time.
+// A *wait* is the time between two accesses of a block. Evicting the block does not end its wait.
+//
+// The reuse rate at a given block age is the number of reuses divided by the time that blocks spent
+// at that age (a hazard rate). That time includes blocks that were never reused, or the rate would
+// be too high.
+//
+// ReuseModel is not thread-safe.
 #pragma once
 
 #include <algorithm>
@@ -23,17 +27,20 @@ class ReuseModel {
  public:
   using Class = uint8_t;
   static constexpr unsigned kClasses = 128;
-  // Each group has this many block classes. A class with few samples uses its group's statistics.
+  // Similar blocks form a class, and each class learns its own reuse rate. A rare class has too few
+  // samples for that, so related classes also pool their samples in groups of six.
   static constexpr unsigned kGroupClasses = 6;
 
-  // Starts timing the wait for these blocks' next access. REQUIRES: `since` never decreases.
+  // Records that some blocks were accessed at time `since`, and starts measuring their idle time.
+  // REQUIRES: `since` never decreases from one call to the next.
   void begin_wait(Class of, Ticks since, int64_t blocks);
-  // Adds a new block, and treats it as if it had last been accessed at the earlier time `since`.
+  // Starts tracking a block that was appended to an earlier prompt. The block inherits that
+  // prompt's access time, `since`.
   void join_wait(Class of, Ticks since, Ticks now);
   void end_wait(Class of, Ticks since, Ticks now, int64_t blocks, bool reused);
-  // Recomputes the hit densities. `prior_blocks` is the number of samples at which a class's own
-  // statistics are trusted. `keep` is the decay factor for all counts. `late` is the age beyond
-  // which hits are discounted.
+  // Updates the model's predictions from the accesses seen so far. It then multiplies all counts by
+  // `keep`, so that old traffic fades out. A hit is worth less if the block must first stay idle
+  // for longer than `late`.
   void train(Ticks now, double prior_blocks, double keep, Ticks late);
   float density(Class of, Ticks age) const {
     return (classes_[of] != nullptr && classes_[of]->trained ? classes_[of]->density
@@ -59,10 +66,12 @@ class ReuseModel {
   struct Counts {
     Bins reused{}, waited{};
     void add(const Counts& other);
+    // Estimates the reuse rate at each block age. The estimate blends the measured counts with
+    // `prior`, which weighs as much as `prior_blocks` samples.
     Bins rates(const Bins& prior, double prior_blocks) const;
   };
-  // A Cohort counts the blocks last accessed between `since` and the start of the next cohort. Old
-  // cohorts are merged.
+  // The model does not track single blocks. A Cohort counts all blocks that were last accessed at
+  // about the same time, from `since` until the next cohort starts.
   struct Cohort {
     Ticks since;
     int64_t blocks;
@@ -70,7 +79,8 @@ class ReuseModel {
   struct OneClass {
     std::vector<Cohort> cohorts;  // The oldest cohort comes first.
     Counts counts;
-    // Counts the blocks that stayed idle through each age bin, stored as a difference array.
+    // `crossing` counts the idle blocks that passed through each bin of the age histogram. Each
+    // entry stores the difference from the previous bin, so updating a range takes only two writes.
     Bins crossing{};
     Densities density{};
     bool trained = false;
@@ -81,9 +91,9 @@ class ReuseModel {
 
   std::array<std::unique_ptr<OneClass>, kClasses> classes_;
   Densities pooled_density_{};
-  // Counts all block accesses, and decays at the same rate as the other statistics.
+  // `num_waits_` counts block accesses. Each train() scales it down, so old accesses fade out.
   double num_waits_ = 0;
-  // Holds the time of the last train() call, up to which all blocks' idle time has been counted.
+  // `trained_at_` is when train() last ran. The statistics already include all idle time before it.
   Ticks trained_at_ = 0;
 };
 

@@ -180,7 +180,8 @@ struct OptionCoder {
   py::dict given, defaults;
 };
 
-// Returns file descriptors of the pool and its manifest for a warm restart. The caller closes them.
+// Prepares to pass the cached blocks to the node's next process. Returns two file descriptors: the
+// memory pool, and a file that lists its blocks. The caller must close both.
 std::pair<int, int> write_manifest(Node& node) {
   std::string error;
   const Descriptor manifest = without_gil_if(true, [&] { return node.write_manifest(&error); });
@@ -189,8 +190,6 @@ std::pair<int, int> write_manifest(Node& node) {
   return {duplicate(node.segment().data_fd()).cast<int>(), duplicate(manifest.fd()).cast<int>()};
 }
 
-// Opens a node. In a warm restart, the `claim_pool` callback takes over the previous process's
-// memory pool. The disks are opened first, so that a disk error leaves that pool untouched.
 std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& given) {
   NodeOptions options;
   OptionCoder coder{given.attr("copy")(), {}};
@@ -208,6 +207,8 @@ std::shared_ptr<Node> open_node(const py::object& claim_pool, const py::kwargs& 
     if (disks == nullptr && options.dead_disks.empty()) raise_error("DiskUnavailable", error);
     if (disks != nullptr) tier = std::make_unique<SsdTier>(std::move(disks));
   }
+  // After a restart, `claim_pool` takes over the blocks that the previous process left in memory.
+  // Do this after opening the disks, so that a disk error leaves those blocks untouched.
   if (!claim_pool.is_none()) options.kept_pool = claim_pool().cast<std::vector<int>>();
   std::shared_ptr<Node> node;
   try {
@@ -298,8 +299,8 @@ void Store::finish_close() {
   // and the transfers have been cancelled.
   without_gil_if(true, [&] {
     while (calls_.load() > 0 || transfers_->num_unfinished() > 0) {
-      // If the user presses Ctrl-C, give up the wait. The call that is still running will finish
-      // closing the store.
+      // If the user presses Ctrl-C, stop waiting. Any Store method that is still running will
+      // finish closing the store when it returns.
       if (Interrupt::look()) return finished_.store(false);
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
     }

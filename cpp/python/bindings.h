@@ -140,7 +140,7 @@ std::vector<BlockKey> keys_to_match(const pybind11::buffer& keys, size_t skip, u
 std::optional<Matched> match_or_not(const TransportChoice& choice,
                                     const std::vector<BlockKey>& keys, size_t skip, uint16_t ranks,
                                     bool throw_refusal);
-// Converts the keys of a get. Raises InvalidArgument unless there is one key per target.
+// Converts the keys of a get. Raises InvalidArgument if the numbers of keys and buffers differ.
 std::vector<BlockKey> keys_to_get(const pybind11::buffer& keys, const Buffers& buffers);
 pybind11::bytes to_bytes(const std::vector<Status>& statuses);
 pybind11::tuple to_python(const PutOutcome& outcome);
@@ -192,11 +192,12 @@ class Store {
   Store(const Store&) = delete;
   Store& operator=(const Store&) = delete;
 
-  // This guard makes close() wait until the current method call has returned. If close() is called
-  // from within that call, for example by a Python finalizer, waiting would deadlock. The guard's
-  // destructor then closes the store instead.
+  // A Store method holds a Call while it runs, which makes close() wait for the method to return.
   //
-  // The constructor raises ForkedStore or StoreClosed.
+  // A Python finalizer may call close() in the middle of another Store method, on the same thread.
+  // Waiting for that method would deadlock, so ~Call() finishes closing the store instead.
+  //
+  // Creating a Call raises StoreClosed after close(), and ForkedStore in a forked child.
   class Call {
    public:
     explicit Call(Store& store, bool interruptible = true);
@@ -207,9 +208,8 @@ class Store {
     Endpoint* operator->() const { return &current(); }
     Transport& current() const { return store_.choice_->current(); }
     const std::shared_ptr<TransportChoice>& choice() const { return store_.choice_; }
-    // Calls `work` with the store's transport, and returns its result. If the server turns out to
-    // be a master, this function switches to the cluster transport, so a store's first request must
-    // use it.
+    // Calls `work` with the store's client. If the server turns out to be a master, `work` is
+    // retried with the cluster client. Use run() for any request that could be the store's first.
     template <class Work>
     auto run(bool releases_gil, const Work& work) const {
       return without_gil_if(releases_gil, [&] { return store_.choice_->call(work); });
@@ -256,7 +256,8 @@ class Store {
                                       bool idle_timeout);
   std::shared_ptr<Transfer> match_async(const pybind11::buffer& keys, size_t skip, uint16_t ranks,
                                         const pybind11::object& owner);
-  // Python passes each KV group of a prefix match as a tuple of wire::Group's fields.
+  // A GroupAsked describes one KV cache group in a prefix lookup, such as a model's sliding-window
+  // layers. The tuple has the same fields as wire::Group.
   using GroupAsked = std::tuple<std::string, uint32_t, uint32_t, std::vector<uint16_t>, uint32_t>;
   std::shared_ptr<Transfer> match_groups_async(const pybind11::buffer& keys,
                                                const std::vector<GroupAsked>& groups, bool counted,
@@ -272,8 +273,10 @@ class Store {
   int await_fd();
   void set_awaiting(bool awaiting);
 
-  std::shared_ptr<Node> node();  // Raises InvalidArgument unless the store is embedded.
-  // Returns the limits of a call. With a timeout of zero, the call does not wait for free space.
+  // Returns the in-process node. Raises InvalidArgument if the store uses a remote server.
+  std::shared_ptr<Node> node();
+  // Returns the deadline and cancellation flag for a call. A timeout of zero means "do not wait for
+  // free space", and sets no deadline.
   CallLimits limits_for(int64_t timeout_ns) const;
   // Returns whether a call that copies this many bytes should release the GIL.
   bool should_release_gil(uint64_t bytes) const { return bytes >= kShortCopyBytes || !quick_; }
@@ -283,7 +286,7 @@ class Store {
   pid_t pid() const { return pid_; }
   bool closed() const { return closed_.load(); }
   const std::string& transport_name() {
-    // Read the name again, because the transport can change when the server first replies.
+    // Refresh the name, because a store switches transports if its server proves to be a master.
     if (!closed_.load()) transport_name_ = choice_->current().name();
     return transport_name_;
   }
@@ -308,7 +311,7 @@ class Store {
   std::string transport_name_;  // The name is cached so that it is available after close().
   const bool local_;
   const bool quick_;
-  std::shared_ptr<Node> node_;  // The node is null unless the store is embedded.
+  std::shared_ptr<Node> node_;  // `node_` is the in-process node, or null for a remote server.
   std::shared_ptr<TransportChoice> choice_;
   // The GIL guards the next two fields. They must be declared before transfers_, so that the
   // buffers outlive the worker threads that use them.

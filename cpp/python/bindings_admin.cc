@@ -126,7 +126,8 @@ auto on_all_nodes(Store& store, Work&& work) {
   });
 }
 
-// This UpsertIo calls the methods of a Python object (kvstore/integrations/mooncake/upserts.py).
+// An upsert overwrites stored values in several steps. C++ decides the order, and this class calls
+// Python to perform each step (kvstore/integrations/mooncake/upserts.py).
 class PythonUpsertIo final : public UpsertIo {
  public:
   explicit PythonUpsertIo(py::handle object) : object_(object) {}

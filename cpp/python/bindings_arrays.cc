@@ -87,7 +87,8 @@ std::string format_dtype_name(const char* format, uint64_t item_bytes) {
   return swapped ? "byte-swapped " + name : name;
 }
 
-// A format with 'O' in it, outside of field names, holds pointers to Python objects.
+// Returns whether a buffer holds Python objects, which its format string marks with 'O'. An 'O'
+// inside a field name does not count.
 bool format_has_objects(const char* format) {
   bool in_name = false;
   for (; format != nullptr && *format != '\0'; ++format) {

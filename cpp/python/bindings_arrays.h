@@ -50,9 +50,9 @@ struct Place {
 
 // This class keeps Python objects alive while C++ uses their memory.
 //
-// A buffer must not be resized while C++ uses it, so a bytearray or similar object is locked
-// through a Py_buffer. Arrays and tensors get a cheaper plain reference, because NumPy refuses to
-// resize a referenced array.
+// Python must not resize memory while C++ uses it. For a bytearray or similar object, we prevent
+// that by holding a Py_buffer. For a NumPy array, a plain reference is enough and costs less. A
+// torch tensor also gets only a reference, which does not prevent resize_().
 class Exports {
  public:
   Exports() = default;

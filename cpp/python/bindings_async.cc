@@ -14,8 +14,8 @@ namespace {
 
 using Kind = Transfers::Kind;
 
-// A Job holds the arguments of a background transfer. It is destroyed before the transfer is marked
-// done, so its reference to the buffers never dangles.
+// A Job holds the arguments of a background transfer. It only borrows the buffers, which is safe
+// because the Job is destroyed before the transfer is marked done.
 template <class Arguments>
 struct Job {
   template <class... Given>

@@ -24,8 +24,8 @@ class DeviceArrays {
 
  private:
   const Device* device_ = nullptr;
-  // A transfer waits for the CUDA streams of these arrays. All torch tensors share torch's current
-  // stream, so one tensor stands in for all of them.
+  // A transfer must wait for the CUDA streams of these arrays. The list needs at most one torch
+  // tensor, because all tensors use torch's current stream.
   std::vector<pybind11::object> arrays_;
 };
 

@@ -36,8 +36,8 @@ py::tuple batch(Node& node, size_t disk, int64_t timeout_ns) {
   return py::make_tuple(pending.number, changes);
 }
 
-// Decodes an SSD region's table into (generation, [(position, offset, key, namespace, version,
-// length, text)]). Returns None if the table is damaged or has another format.
+// Decodes the list of blocks stored in one region of an SSD. Returns None if the bytes are corrupt
+// or have an unknown format.
 py::object read_region(const std::string& bytes) {
   RegionTable table;
   if (!table.decode(bytes)) return py::none();
@@ -59,8 +59,8 @@ std::vector<std::string> folders(Node& node) {
   return opened;
 }
 
-// Starts restoring the SSD tier after a restart. Returns (outcome, journal index or None, step) for
-// each disk. The caller must restore that disk in aligned batches of `step` regions.
+// Decides after a restart which SSDs keep their blocks. For each disk, it returns the decision, the
+// index of the journal to restore from (or None), and a batch size.
 py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>>& heads) {
   if (heads.size() != ssd_of(node).size())
     raise_error("InvalidArgument", "give one table per disk");
@@ -72,6 +72,8 @@ py::list begin_restore(Node& node, const std::vector<std::optional<JournalTable>
   return outcomes;
 }
 
+// Restores the blocks in some of a disk's numbered regions. The caller must pass whole batches. For
+// example, if begin_restore() returned a batch size of 8, regions 0 to 7 belong in the same call.
 void restore(Node& node, size_t disk, const std::map<std::string, py::buffer>& given) {
   if (disk >= ssd_of(node).size()) raise_error("InvalidArgument", "there is no such disk");
   std::vector<py::buffer_info> views;

@@ -1,4 +1,5 @@
-// This file binds hit statistics, causes of misses and match recordings for kvstore/demand.py.
+// This file gives kvstore/demand.py access to hit statistics, causes of misses, and traces of
+// prefix lookups.
 #include <pybind11/stl.h>
 
 #include "client/admin.h"
