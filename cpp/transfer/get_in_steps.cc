@@ -7,14 +7,14 @@ namespace {
 
 constexpr uint64_t kSsdStepBytes = uint64_t{8} << 20;
 constexpr size_t kStepsAtOnce = 4;
-// Each SSD request is limited to a fraction of the DRAM pool, so that all concurrent requests of a
-// get use at most half of the pool.
+// A get sends four SSD requests at once. Each may fill about 1/8 of the node's DRAM, so together
+// they fill at most about half.
 constexpr uint64_t kStepPoolShare = 2 * kStepsAtOnce;
 // A node with more DRAM gets larger SSD read requests, because its host probably has more disks and
 // GPUs to keep busy.
 constexpr uint64_t kSsdStepBytesMax = uint64_t{64} << 20, kLongStepShare = 4096;
-// A get from SSD gives up once the node has had no free DRAM for this long. The memory is then held
-// by long-lived pins or zero-copy views, so waiting will not help.
+// A get from SSD stops retrying once it has received no block for this long. The node's DRAM is
+// then probably full of long-lived pins or zero-copy views, so waiting will not help.
 constexpr Nanos kStalledAfter = 5'000 * kMillisecond;
 constexpr Nanos kLastTouchTimeout = 500 * kMillisecond;
 constexpr std::chrono::milliseconds kStepRetryPause{2};
@@ -76,8 +76,8 @@ class Steps {
     return items;
   }
 
-  // Merges the result of one request. Returns false if all the requested blocks are still waiting
-  // on SSD.
+  // Adds one reply to the result of the get. Returns false if the node answered "ask again later"
+  // for every block.
   bool take(std::span<const size_t> items, const GetOutcome& got) {
     const std::lock_guard lock(mutex_);
     const bool has_block = std::ranges::count(got.statuses, Status::kOk) > 0;
@@ -98,7 +98,8 @@ class Steps {
   const KeySpan keys_;
   const Memories& blocks_;
   CallLimits limits_;
-  // The last quarter of the timeout is reserved for copying, so no new request starts then.
+  // The get sends no new request in the last quarter of its timeout. That leaves time to copy the
+  // blocks that it has already requested.
   const Nanos time_for_copies_;
   std::mutex mutex_;  // This mutex guards the members below.
   GetOutcome& outcome_;
@@ -119,8 +120,9 @@ void WholeGet::begin_steps(const Endpoint& node, const Touch& touch, size_t num_
   if (is_new && num_asked < keys_.size()) at->second(keys_, limits);
 }
 
-// Marks all the blocks as used in one call, so that the prompt's suffix is evicted before its
-// prefix. The timeout is short, because the data has already been read.
+// A prompt's first blocks are the most useful, but they were read first, so LRU would evict them
+// first. Touching all the blocks in one call makes the node evict from the prompt's end instead.
+// The timeout is short, because the data has already been read.
 void WholeGet::end(const CallLimits& limits) {
   for (const auto& [node, touch] : nodes_) {
     CallLimits brief = limits.for_chunk();

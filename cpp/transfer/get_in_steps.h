@@ -1,10 +1,13 @@
 // A stepped get reads blocks from a node's SSD tier a few at a time. It can therefore read more
 // than the node's DRAM holds, and it overlaps copying with disk reads.
 //
-//   1. The first request reads the blocks that are in DRAM. If many blocks are on SSD, the node
-//      defers them: it only marks them as used. It also defers blocks for which it has no DRAM.
-//   2. A few threads request the deferred blocks in order, a few MiB at a time. While one thread
-//      copies, the disks read for the others. Each releases its blocks before its next request.
+// The first request of a get asks for all the blocks. If many of them are on SSD, the node returns
+// only those in DRAM, and marks the rest as recently used. The node also skips an SSD block when it
+// has no free DRAM for it.
+//
+// A few threads then request the remaining SSD blocks in order, a few MiB at a time. While one
+// thread copies, the disks read for the others. Each thread releases its leases before its next
+// request.
 //
 // Threads: any thread may start a get.
 #pragma once
@@ -16,13 +19,13 @@
 
 namespace kvstore {
 
-// This status marks a block that is on SSD and must be requested again. Only requests that set
-// CallLimits::ssd_bytes_max can receive it.
+// kDeferred means that the node has the block on SSD but has not loaded it, so the client must ask
+// again. Only requests that set CallLimits::ssd_bytes_max can receive this status.
 inline constexpr Status kDeferred = Status::kOutOfSpace;
 
-// WholeGet keeps the eviction order correct when a get from SSD takes several requests. It first
-// marks all the blocks as used, so that none is evicted before it is read. It marks them again at
-// the end, so that the prompt's suffix is evicted before its prefix.
+// A large get from SSD takes several requests, and the early ones could evict blocks that the later
+// ones need. WholeGet therefore marks all the blocks as recently used at the start. When the get is
+// done, end() restores their eviction order.
 class WholeGet {
  public:
   using Touch = std::function<void(KeySpan, const CallLimits&)>;
@@ -40,14 +43,15 @@ class WholeGet {
 // SteppedNode gives get_in_steps() access to the node that it reads from.
 struct SteppedNode {
   std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)> get;
-  // The callback that make_touch returns must stay valid until the whole get ends.
+  // make_touch returns a callback that marks blocks as recently used on this node. The callback
+  // must stay valid after get_in_steps() returns, because WholeGet::end() calls it.
   std::function<WholeGet::Touch()> make_touch;
   Copier& copier;
   Endpoint& endpoint;
 };
 
-// Gets blocks from one node. Blocks still left on SSD after three quarters of the timeout are
-// reported as misses.
+// Reads blocks from one node, and fetches those on SSD in small batches. No new batch starts in the
+// last quarter of the timeout. The blocks that were not fetched are reported as misses.
 GetOutcome get_in_steps(const SteppedNode& node, KeySpan keys, const Memories& blocks,
                         const CallLimits& limits);
 

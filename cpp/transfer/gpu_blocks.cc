@@ -10,8 +10,8 @@
 namespace kvstore {
 namespace {
 
-// kGpuChunkBytes is the maximum size of one request. Even a request this large does not hit the
-// idle timeout, because every GPU copy counts as progress.
+// A put or get of GPU blocks is split into requests of at most this size. A long request does not
+// look stalled, because each GPU copy within it restarts the idle timeout.
 constexpr uint64_t kGpuChunkBytes = uint64_t{1} << 30;
 // A load copies this much to the GPU at a time. The size is large, because the link to the GPU is
 // idle between copies.
@@ -19,8 +19,8 @@ constexpr uint64_t kLoadSliceBytes = uint64_t{256} << 20;
 
 using ItemList = std::vector<size_t>;
 
-// Returns whether this GPU can access the extents directly. The memory must be page-locked or on
-// the GPU, and this GPU must have passed its direct-access self-test.
+// Returns whether the GPU can copy this stored block without a staging buffer. The block's memory
+// must be page-locked or on the GPU. The GPU must also have passed its self-test for direct access.
 bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& call) {
   const GpuPaths& paths = call.device().paths();
   return paths.direct() && (paths.pins || slots.on_gpu) &&
@@ -29,8 +29,9 @@ bool is_reached(GpuSlots slots, std::span<const Extent> extents, const GpuCall& 
          });
 }
 
-// Appends the GPU copies for a byte range of a block. Copies are split at every 2 MiB boundary of
-// the pool, so that none spans two page-locked regions.
+// Plans the GPU copies for a byte range of one block. The node's memory is page-locked in separate
+// pieces, and a copy must stay within one piece. Copies are therefore split at every 2 MiB
+// boundary.
 void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length, ByteRange range,
                const BlockMemory& block, uint64_t at, std::vector<BlockSpan>* spans) {
   const auto taken_before = [&](uint64_t byte) {
@@ -38,7 +39,7 @@ void add_spans(GpuSlots slots, std::span<const Extent> extents, uint64_t length,
     const uint64_t rest = std::clamp(byte % range.stride, range.first, range.first + range.bytes);
     return std::min(range.size(length), byte / range.stride * range.bytes + rest - range.first);
   };
-  uint64_t start = 0;  // `start` is the offset within the block.
+  uint64_t start = 0;  // `start` is the number of the block's bytes that the loop has passed.
   for (const Extent& extent : extents) {
     for (uint64_t offset = extent.offset, end = offset + extent.bytes; offset < end;) {
       const uint64_t bytes = std::min(end - offset, kFrameBytes - offset % kFrameBytes);
@@ -181,8 +182,8 @@ GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases,
   return outcome;
 }
 
-// A chunk is limited to a quarter of the pool, because its slots can be neither read nor evicted
-// until it is committed.
+// The memory that a put reserves can be neither read nor evicted until the put commits. A large put
+// is therefore split into requests that each reserve at most a quarter of the node's memory.
 PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits) {
   const uint64_t most = std::min(kGpuChunkBytes, transport.pool_bytes() / 4);
@@ -195,8 +196,8 @@ PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const M
   return put_in_chunks(request, limits, end_of, put_chunk);
 }
 
-// A large get retries its misses for as long as it makes progress. They may be SSD blocks that the
-// node lacked the DRAM or time to load.
+// A node may report a miss because it lacked the DRAM or the time to load the block from SSD. A
+// large get therefore asks again for its misses, and stops once a retry returns no block.
 GetOutcome get_to_gpu(KeySpan keys, const Memories& blocks, const CallLimits& limits,
                       const GetWhole& get) {
   const std::vector<uint64_t> lengths = lengths_of(blocks);

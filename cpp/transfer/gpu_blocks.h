@@ -1,13 +1,13 @@
-// These functions copy blocks between slots and GPU memory without a CPU copy. They are the GPU
-// counterpart of copy_blocks.h.
+// These functions copy blocks directly between GPU memory and a node's memory, without a CPU copy.
+// copy_blocks.h has the equivalent functions for blocks in host memory.
 //
-// In a load, the GPU reads a slice of the slots while CPU threads verify the same bytes. In a save,
-// the GPU writes a slice while CPU threads checksum the previous one. Slots that are not
-// page-locked go through staging buffers.
+// The CPU computes checksums while the GPU copies. In a load, both read the same batch of blocks.
+// In a save, the CPU works one batch behind the GPU. If the node's memory is not page-locked, the
+// bytes go through staging buffers instead.
 //
-// No copy is in flight when a function returns, so the caller may then release its lease.
+// Each function waits for its GPU copies to finish, so the caller may then release its lease.
 // Threads: any thread may call these functions.
-// REQUIRES (all): the blocks belong to a GpuCall.
+// REQUIRES (all): the caller's blocks are in GPU memory, so BlockMemory::gpu() is not null.
 #pragma once
 
 #include <cstdint>
@@ -19,26 +19,32 @@
 
 namespace kvstore {
 
-// GpuSlots describes the memory that contains the slots: a pool, or a UCX staging buffer.
+// GpuSlots describes the store's side of a GPU copy, which is either a node's memory pool or a UCX
+// staging buffer.
 struct GpuSlots {
   uint8_t* memory;
-  uint64_t reached_bytes;  // The GPU can directly access this many bytes at the start of `memory`.
-  // If the slots are in GPU memory, the CPU cannot read them, and the caller must handle checksums.
+  // The GPU can directly access only the first `reached_bytes` bytes of `memory`.
+  uint64_t reached_bytes;
+  // `on_gpu` is true if `memory` is itself on the GPU. The CPU cannot read such memory, so the
+  // caller must compute and verify the checksums.
   bool on_gpu = false;
 };
 
-// The next two functions are the GPU versions of write_blocks() and read_blocks(). Here a strided
-// range need not be aligned to checksum boundaries.
-// REQUIRES: if `at` is not zero, the GPU can run the gather/scatter kernel.
+// Copies blocks from the GPU into the space reserved for them, and records their checksums. The
+// source bytes start at offset `at` of each GPU block.
+// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
 Status write_from_gpu(GpuSlots slots, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                       const Memories& blocks, ByteRange range, const CallLimits& limits,
                       uint64_t at = 0);
+// Copies leased blocks to the GPU, and verifies their checksums. The bytes go to offset `at` of
+// each GPU block. A `range` with a stride need not be aligned to checksum boundaries.
+// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
 GetOutcome read_to_gpu(GpuSlots slots, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0);
 
-// put_from_gpu() and get_to_gpu() run a whole put or get on a data path that accepts GPU memory.
-// They use large chunks to save messages and driver calls.
+// put_from_gpu() and get_to_gpu() are for transports that can copy GPU blocks directly, such as
+// shared memory. They move up to 1 GiB per request, to save messages and driver calls.
 PutOutcome put_from_gpu(Transport& transport, const PutRequest& request, const Memories& blocks,
                         const CallLimits& limits);
 using GetWhole = std::function<GetOutcome(KeySpan, const Memories&, const CallLimits&)>;

@@ -9,19 +9,20 @@
 namespace kvstore {
 namespace {
 
-// These constants bound the size of a staged chunk. Large chunks amortise the cost of starting a
-// GPU copy and keep four connections busy. Calls with a short idle timeout use small chunks,
-// because each chunk must finish within that timeout.
+// GPU blocks pass through a host buffer in chunks of 8 to 32 MiB. Large chunks need fewer GPU
+// copies, and keep all of a client's connections busy (four by default). But each chunk must finish
+// within the idle timeout, so a call with a short timeout uses the smallest size.
 constexpr uint64_t kStagedBytesMin = uint64_t{8} << 20;
 constexpr uint64_t kStagedBytesMax = uint64_t{32} << 20;
 constexpr Nanos kLongIdleTimeout = 4'000 * kMillisecond;
 
-// A StagedChunk pairs consecutive GPU blocks with their places in a staging buffer.
+// A StagedChunk is a batch of blocks that is copied between the GPU and a host buffer. It holds
+// each block's address on both sides.
 struct StagedChunk {
   std::span<const BlockMemory> on_gpu;
   std::vector<BlockMemory> on_host;
-  // `packing` lays out the blocks for plain copies, if the GPU cannot run the gather/scatter
-  // kernel.
+  // A GPU that cannot run the gather/scatter kernel uses DMA copies instead. In that case,
+  // `packing` says where each block's bytes go in the host buffer.
   std::optional<Packing> packing;
 };
 
@@ -38,7 +39,8 @@ class Staging {
 
   size_t end_of(size_t first) const { return chunk_end(lengths_, first, chunk_bytes_); }
 
-  // Lays out blocks [first, end) in the buffer that was not used last. Returns nullopt on error.
+  // Switches to the other of the two staging buffers, and assigns space there to blocks
+  // [first, end). Returns nullopt on error.
   std::optional<StagedChunk> take(size_t first, size_t end) {
     half_ = 1 - half_;
     StagedChunk chunk{std::span(blocks_).subspan(first, end - first), {}, {}};
@@ -141,7 +143,8 @@ PutOutcome put_staged(Transport& transport, const PutRequest& request, const Mem
                       const CallLimits& limits) {
   const std::vector<bool> held = find_held(transport, request);
   Staging staging(blocks, limits);
-  // A chunk never mixes blocks that are already stored with new ones.
+  // Blocks that are already stored need no copy from the GPU. Put them in separate chunks, which
+  // can then be skipped entirely.
   const auto end_of = [&](size_t first) {
     const size_t most = held[first] ? held.size() : staging.end_of(first);
     size_t end = first + 1;

@@ -2,10 +2,12 @@
 // one chunk, the GPU copies the other. TCP always uses staging, and so does any part of a pool that
 // is not page-locked.
 //
-// A buffer holds the blocks in their stored layout, and the gather/scatter kernel reorders them. If
-// the GPU cannot run that kernel, the buffer has the GPU's layout and the CPU reorders the bytes.
+// A block's layout on the GPU can differ from its stored layout. Normally, a gather/scatter kernel
+// converts it while copying to or from the staging buffer. If the GPU cannot run that kernel, the
+// CPU converts the layout instead.
+//
 // Threads: any thread may call these functions.
-// REQUIRES (all but wipe): the blocks belong to a GpuCall.
+// REQUIRES: the blocks are in GPU memory. Only wipe() also accepts host memory.
 #pragma once
 
 #include <functional>
@@ -15,9 +17,9 @@
 
 namespace kvstore {
 
-// Fills GPU blocks, starting at offset `at` of each, by calling `fetch` on staging buffers. A block
-// that cannot be fetched is left untouched.
-// REQUIRES: if `at` is not zero, the GPU can run the gather/scatter kernel.
+// Loads blocks onto the GPU in two steps. First, `fetch` reads them into a host buffer. The bytes
+// are then copied to offset `at` of each GPU block. A failed fetch leaves its GPU block untouched.
+// REQUIRES: `at` is zero on a GPU that cannot run the gather/scatter kernel.
 GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const Fetch& fetch,
                        uint64_t at = 0);
 
@@ -26,10 +28,11 @@ GetOutcome fill_staged(const Memories& blocks, const CallLimits& limits, const F
 PutOutcome put_staged(Transport& transport, const PutRequest& request, const Memories& blocks,
                       const CallLimits& limits);
 
-// write_staged() copies GPU blocks to the host in chunks, and calls `write` for each chunk until a
-// call fails. `first` is the index of the chunk's first block. With `at_once`, all blocks form one
-// chunk.
+// A WriteStaged callback receives a batch of blocks that were copied from the GPU to the host.
+// `first` is the index of the batch's first block.
 using WriteStaged = std::function<Status(size_t first, const Memories& blocks)>;
+// Copies GPU blocks to the host in batches, and passes each batch to `write`. Stops at the first
+// error. If `at_once` is set, all the blocks form a single batch.
 Status write_staged(const Memories& blocks, bool at_once, const CallLimits& limits,
                     const WriteStaged& write);
 

@@ -47,9 +47,9 @@ std::vector<GuessedBlock> with_shards(KeyCalls& store, std::span<const GuessedBl
   return whole;
 }
 
-// Finds the tensor-parallel size that each block was written with, by trying the candidate sizes in
-// order. A size matches if all its ranks have stored the block. Rank 0 is checked first, which
-// rules out most sizes cheaply.
+// Finds the tensor-parallel size that each block was written with. The answer is the first
+// candidate size for which every rank has stored the block. Checking rank 0 before the others rules
+// out most sizes cheaply.
 void try_guesses(KeyCalls& store, const std::vector<Guess>& guesses) {
   std::vector<GuessedBlock> candidates;
   for (const Guess& guess : guesses) {
@@ -94,7 +94,8 @@ std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find) {
   std::vector<wire::Writers> all;
-  size_t reached = 0;  // `reached` is the first KV group's match length, in keys.
+  // `reached` says how far into the prompt the first KV group matched, as a number of keys.
+  size_t reached = 0;
   for (const wire::Group& group : groups) {
     const bool is_first = all.empty(), is_prefix = is_first && counted && !gaps;
     std::vector<uint16_t>& writers = all.emplace_back().sizes;
@@ -124,9 +125,8 @@ bool answers(std::span<const wire::Writers> writers, const wire::MatchGroups& qu
   });
 }
 
-// The writer's tensor-parallel size is unknown, so the first KV group is looked up with every
-// candidate size. To save lookups, each later group tries only its preferred size and the sizes
-// that had hits.
+// Keys depend on the writer's tensor-parallel size, which the reader does not know. Each KV group
+// therefore lists the sizes to try.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first) {
   wire::GroupsMatched matched;
@@ -136,6 +136,8 @@ wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroup
                         bool is_prefix) {
     const auto guess = [&](size_t from, size_t end) {
       for (const uint16_t size : group.sizes) {
+        // To save lookups, skip a tensor-parallel size that had no hits in the first KV group. The
+        // size at the front of the list is always tried.
         if (found && size != group.sizes.front() && !found->contains(size)) continue;
         guesses.push_back(
             {keys_of_group(question.keys, group, {0, size}, first + from, first + end), size,

@@ -1,5 +1,6 @@
-// These functions match a prompt across KV groups (wire::MatchGroups). A master runs them against
-// its index, and a client runs them with ordinary key lookups.
+// A hybrid model has several KV cache groups, each with its own blocks. These functions find which
+// blocks of a prompt are stored in each group. A master answers from its index, and a client uses
+// ordinary key lookups.
 // Threads: the functions have no state, so any thread may call them.
 #pragma once
 
@@ -19,15 +20,18 @@ std::vector<BlockKey> keys_of_group(KeySpan chain, const wire::Group& group, Sha
 // at the first miss.
 using FindWriters =
     std::function<void(const wire::Group&, size_t first, std::span<uint16_t>, bool is_prefix)>;
-// Runs the `find` callback for each KV group. The callback must fill in the first group's results
-// immediately, but may batch the other groups for later.
+// Looks up each KV group's blocks by calling `find`. The first group's hits decide which blocks the
+// other groups need, so `find` must answer for the first group at once. It may fill in the other
+// results later, in one batch.
 std::vector<wire::Writers> writers_of_groups(size_t chain_blocks,
                                              std::span<const wire::Group> groups, bool counted,
                                              bool gaps, const FindWriters& find);
 
-// match_groups_by_keys() matches KV groups using only per-key calls, which takes several round
-// trips on a remote store. If given, `match_first` replaces store.match() for the first group.
+// A caller can pass this callback to look up the first KV group's prefix itself, in place of
+// store.match().
 using MatchFirstGroup = std::function<Matched(KeySpan)>;
+// Finds a prompt's stored blocks in every KV group, using only ordinary key lookups. On a remote
+// store, this takes several round trips.
 wire::GroupsMatched match_groups_by_keys(KeyCalls& store, const wire::MatchGroups& question,
                                          const MatchFirstGroup& match_first = {});
 

@@ -161,17 +161,20 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
     if (request.chain && first > 0 && !done.parent_held && rest <= Status::kExists)
       rest = Status::kOutOfSpace;
     append(std::move(done), &all);
-    // These statuses show that the node has answered, which counts as progress.
+    // kOk, kExists and kMiss all show that the node is answering, so restart the idle timeout.
     if (rest <= Status::kMiss) limits.note_progress();
     if (rest == Status::kOutOfSpace && !request.chain) {
       left.deadline = limits.for_chunk().for_copy().deadline;
-      // The pool is full, so try the remaining blocks without waiting for space.
+      // The node is full, but these blocks do not form a prefix, so each is useful alone. Try the
+      // remaining ones without waiting for space.
       left.waits = false;
       continue;
     }
     if (rest <= Status::kExists || rest == Status::kCorrupt) {
       rest = early_end(left.for_chunk());
-    } else if (rest == Status::kOutcomeUnknown) {  // The later blocks were never sent.
+    } else if (rest == Status::kOutcomeUnknown) {
+      // The reply was lost, so this chunk may or may not be stored. The remaining blocks were never
+      // sent, so report a definite failure for them.
       rest = own.passed() ? Status::kTimedOut : Status::kUnavailable;
     }
     if (rest == Status::kOk) continue;

@@ -1,13 +1,16 @@
 // Transport is the interface to a store, whether that is a node in this process, a node in another
 // process, or a cluster.
 //
-//   put: reserve → write → commit | abort          get: lookup → read → release
+// A put reserves space, writes the blocks, and then commits or aborts them. A get looks up and
+// leases the blocks, reads them, and then releases the leases.
 //
-// Transport combines five smaller interfaces, and code that needs only one should take that one.
-// All virtual methods are pure, so a transport that lacks a new call does not compile.
+// Transport combines five smaller interfaces. Prefer the smallest that fits: for example, code that
+// only reads blocks should take a GetCalls. All virtual methods are pure, so the compiler catches a
+// transport that lacks one.
 //
-// Threads: any thread may call, and no call needs the GIL. A call blocks while it copies, and a put
-// also waits for space until its deadline.
+// Threads: any thread may use a transport, and no call needs the GIL. A call returns only after its
+// copies finish. A put may also wait for free space until its deadline.
+//
 // Ownership: a transport owns a session on the node. end() closes it once running calls return.
 // REQUIRES (all calls): keys.size() <= kBatchBlocksMax; blocks.size() == keys.size() - skip.
 #pragma once
@@ -40,7 +43,8 @@ using Memories = std::vector<BlockMemory>;  // Each element is the caller's memo
 // The Traffic struct holds the state that all background transfers of one client share.
 struct Traffic {
   std::atomic<uint32_t> loads{0};  // `loads` counts the queued and running loads.
-  // urgent_saves counts the unfinished saves that a caller has waited for.
+  // `urgent_saves` is the number of unfinished saves that callers have started to wait for. Saves
+  // normally pause to let loads go first, but not while this count is above zero.
   std::atomic<uint32_t> urgent_saves{0};
   std::atomic<Nanos> last_progress{0};  // Every transfer updates this time after each chunk.
 };
@@ -51,20 +55,25 @@ class WholeGet;  // get_in_steps.h defines this class.
 struct CallLimits {
   Nanos deadline = kNever;
   const std::atomic<bool>* cancelled = nullptr;
-  bool waits = true;           // If set, a put waits for space until the deadline.
-  Traffic* traffic = nullptr;  // `traffic` must be set if yield_until or idle_timeout is.
-  Nanos yield_until = 0;       // Until this time, a save pauses while loads are pending.
-  Nanos idle_timeout = 0;      // If not zero, the call times out after this long without progress.
-  // If not zero, one request loads at most this many bytes from SSD. The client must ask again for
-  // any blocks that were not loaded (get_in_steps.h).
+  bool waits = true;  // If set, a put waits for space until the deadline.
+  // `traffic` is the state that the client's background transfers share. A call that uses
+  // `yield_until` or `idle_timeout` must set it.
+  Traffic* traffic = nullptr;
+  Nanos yield_until = 0;   // Until this time, a save pauses while loads are pending.
+  Nanos idle_timeout = 0;  // If not zero, the call times out after this long without progress.
+  // If a request needs more than `ssd_bytes_max` bytes from SSD, the node loads none of them. The
+  // client then asks again in smaller batches (get_in_steps.h). A single block may exceed the
+  // limit, and zero means no limit.
   uint64_t ssd_bytes_max = 0;
-  WholeGet* whole_get = nullptr;  // When a get is split into chunks, they all share this object.
+  // A large get is split into several requests. `whole_get` holds the keys of all those requests,
+  // so that the blocks can be marked as recently used together.
+  WholeGet* whole_get = nullptr;
 
-  // Returns the limits for copying into reserved slots. If the deadline has already passed, the
-  // copy gets a short grace period (timing.call.late_commit).
+  // Returns the limits for the copy phase of a put. Waiting for space may have used up the whole
+  // timeout. In that case, the put gets a little extra time to finish (timing.call.late_commit).
   CallLimits for_copy() const;
-  // Returns the limits for a chunk that starts now, with any idle timeout converted to a fixed
-  // deadline.
+  // Returns the limits for the next request of a large transfer. The idle timeout becomes a fixed
+  // deadline, measured from the most recent progress.
   CallLimits for_chunk() const;
   bool must_yield() const {
     return yield_until != 0 && traffic->loads.load(std::memory_order_relaxed) > 0 &&
@@ -89,20 +98,24 @@ inline Status early_end(const CallLimits& limits) {
   return limits.passed() ? Status::kTimedOut : Status::kOk;
 }
 
-// Returns true if a put has waited too long (a quarter of its timeout) for evicted blocks to reach
-// the SSD. The node then discards evicted blocks instead, which frees DRAM faster.
+// A put on a full node waits while evicted blocks are written to SSD. Returns true once that wait
+// has taken a quarter of the put's timeout. The node then discards evicted blocks instead, which
+// frees DRAM faster.
 inline bool disk_is_late(Nanos began, Nanos deadline) {
   return monotonic_now() >= began + (std::max(deadline, began) - began) / 4;
 }
 
-// A ByteRange selects bytes [first, first + bytes) of each block. With a stride, the block is
-// treated as rows of `stride` bytes; the range is taken from each complete row, and the pieces are
-// concatenated. Only reads accept a stride.
+// A ByteRange selects bytes [first, first + bytes) of each block. A read can also repeat the range
+// every `stride` bytes. For example, {0, 10, 100} reads the first 10 bytes of every 100, and
+// concatenates them.
 struct ByteRange {
   uint64_t first = 0;
   uint64_t bytes = UINT64_MAX;  // The default extends to the end of the block.
-  uint64_t stride = 0;          // REQUIRES: the stride is zero, or at least first + bytes.
-  // REQUIRES: the block is longer than `first`.
+  // A nonzero `stride` divides the block into rows of that size, and the range applies to each
+  // complete row. The range must fit within one row.
+  uint64_t stride = 0;
+  // Returns the offset at which the range ends in a block of `length` bytes.
+  // REQUIRES: length > first.
   uint64_t end(uint64_t length) const { return bytes >= length - first ? length : first + bytes; }
   uint64_t num_ranges(uint64_t length) const { return stride == 0 ? 1 : length / stride; }
   ByteRange nth(uint64_t range) const { return {first + range * stride, bytes}; }
@@ -136,7 +149,8 @@ struct PutOutcome {
   std::string device_error{};  // This message is empty unless the GPU failed.
   std::string node{};  // In a cluster, `node` is the address of the node with the first replica.
   NodeLoad load{};     // `load` says how full a remote node is after the put.
-  // Marks the blocks that were waiting for room as cancelled.
+  // Call this when a put is cancelled. Blocks that were still waiting for free memory get
+  // kCancelled instead of kOutOfSpace.
   void cancel_rest() {
     std::ranges::replace(statuses, Status::kOutOfSpace, Status::kCancelled);
     message.clear();
@@ -149,8 +163,8 @@ struct GetOutcome {
   }
   std::vector<Status> statuses;
   std::vector<uint64_t> bytes;
-  // too_small has the index and required size of a destination buffer that is too small. Nothing is
-  // read in that case.
+  // If a destination buffer is too small, the get stops. `too_small` then holds that buffer's index
+  // and the size that it needs.
   std::optional<std::pair<size_t, uint64_t>> too_small;
   // If set, the lease ended before the read finished. The node may still be healthy.
   bool revoked = false;
@@ -197,8 +211,8 @@ struct Removed {
   size_t count = 0;
   // Each key has one byte of flags (see wire::Applied). Nodes before wire version 4 return none.
   std::vector<uint8_t> results{};
-  // In a cluster, `reached` is a fingerprint of the set of nodes that removed the blocks. It is the
-  // sum of their random ids (epochs).
+  // In a cluster, `reached` is the sum of the random ids of the nodes that handled the request.
+  // Comparing two sums shows whether two requests went to the same nodes.
   uint64_t reached = 0;
 };
 class AllNodes;  // client/all_nodes.h defines this class.
@@ -223,7 +237,8 @@ struct PathReport {
   uint64_t sent_bytes = 0, received_bytes = 0, failures = 0;
 };
 
-// Endpoint describes, configures and closes the connection to a store.
+// Endpoint has the calls that concern the connection to a store: its properties, its settings and
+// its shutdown.
 class Endpoint {
  public:
   virtual ~Endpoint() = default;
@@ -244,21 +259,22 @@ class Endpoint {
   // Marks this client as a prefill engine: from now on, the blocks that it gets or puts are
   // expected to be read soon by a decode engine.
   virtual void begin_handovers() = 0;
-  // Asks servers older than the given wire version to evict this client's blocks by LRU. Use it if
-  // a prompt has several block sequences, such as one per KV group. Those servers' adaptive policy
-  // could evict one sequence and leave the others useless.
+  // A prompt may need blocks from several KV groups. An old server's `adaptive` policy could evict
+  // one group's blocks, which makes the others useless. This call asks servers older than wire
+  // version `before_wire` to use LRU for this client's blocks.
   virtual void evict_by_lru(uint16_t before_wire) = 0;
   // Sets the number of tokens per block, for the hit statistics.
   virtual void set_block_tokens(uint32_t tokens) = 0;
-  virtual void wake() = 0;  // Makes sleeping calls check `cancelled` again.
+  // Wakes the calls that are waiting, so that each can check whether it has been cancelled.
+  virtual void wake() = 0;
   virtual void end() = 0;
 };
 
 class PutCalls {
  public:
   virtual ~PutCalls() = default;
-  // Reserves, writes and commits the blocks. A request with version 0 uses the node's current
-  // namespace version.
+  // Reserves space for the blocks, writes them and commits them. If `request.version` is 0, the
+  // blocks go into the namespace's current version, which changes with each clear().
   virtual PutOutcome put(const PutRequest& request, const Memories& blocks,
                          const CallLimits& limits) = 0;
   virtual std::shared_ptr<GrantBatch> reserve(const PutRequest& request,
@@ -269,17 +285,18 @@ class PutCalls {
   // REQUIRES: the range is aligned to checksum boundaries.
   virtual Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                        const CallLimits& limits) = 0;
-  // Commits the reserved blocks before index `end`. The rest are aborted, and get the status given
-  // in the last argument.
+  // Makes the first `end` blocks of a put visible to readers. The remaining blocks are aborted, and
+  // their status is set to `otherwise`.
   virtual PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) = 0;
   // Writes whole blocks and commits what was written. A transport may overlap the two steps.
   virtual PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
                                       const CallLimits& limits) = 0;
 
-  // A transport can use the next two methods to implement put() and write_and_commit() in terms of
-  // the individual steps above.
+  // A transport can use this as its put(). It calls reserve(), reserve_more() and
+  // write_and_commit() in turn.
   PutOutcome put_in_steps(const PutRequest& request, const Memories& blocks,
                           const CallLimits& limits);
+  // A transport can use this as its write_and_commit().
   PutOutcome write_then_commit(GrantBatch& grants, const Memories& blocks,
                                const CallLimits& limits);
 };
@@ -296,8 +313,8 @@ class GetCalls {
   virtual GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                           const CallLimits& limits) = 0;
   virtual Released release(LeaseBatch& leases) = 0;
-  // Turns the leases into zero-copy views. Returns false if the leases have ended, or if views
-  // would then hold too much of the pool.
+  // Lets the caller read the leased blocks in place, without a copy. Returns false if the leases
+  // have ended, or if such zero-copy readers would hold too much of the node's memory.
   virtual bool make_view(LeaseBatch& leases) = 0;
   virtual std::vector<std::span<uint8_t>> view(const LeaseBatch& leases, size_t item) = 0;
   virtual std::vector<Status> verify(LeaseBatch& leases) = 0;  // Checks each block's checksums.
@@ -313,11 +330,12 @@ class KeyCalls {
   // tensor parallelism, a block counts only if it is stored for every rank.
   virtual Matched match(KeySpan keys, size_t skip, uint16_t ranks) = 0;
   virtual std::vector<bool> exists(KeySpan keys) = 0;
-  // Returns which keys are stored, for use in a scheduler. Unlike exists(), it also refreshes the
-  // namespace version. Throws system_error if no server can be reached.
+  // Returns which keys are stored, for an engine's scheduler. Unlike exists(), it also fetches the
+  // namespace's version, so the client learns of any clear(). Throws system_error if no server can
+  // be reached.
   virtual std::vector<bool> match_each(KeySpan keys) = 0;
-  // Matches all KV groups, ranks and tensor-parallel sizes (group_match.h). Throws system_error if
-  // no server can be reached.
+  // Finds a prompt's stored blocks in every KV group, and the tensor-parallel size that each block
+  // was written with (group_match.h). Throws system_error if no server can be reached.
   virtual wire::GroupsMatched match_groups(const wire::MatchGroups& question) = 0;
   // Adds to the server's hit statistics without waiting. Nothing is sent to a server before wire
   // version 4.
@@ -355,7 +373,9 @@ class AdminCalls {
   virtual wire::HitStatsReply hit_stats() = 0;
   virtual std::string audit() = 0;
   virtual bool settle(Nanos deadline) = 0;
-  virtual std::vector<BlockKey> take_evicted() = 0;  // Only an embedded store logs evictions.
+  // Returns the keys that were evicted since the last call. Only a store inside this process can
+  // log them, so a remote store returns none.
+  virtual std::vector<BlockKey> take_evicted() = 0;
 };
 
 class Transport : public Endpoint,
@@ -391,16 +411,17 @@ std::vector<T> pick(std::span<const T> all, std::span<const size_t> wanted) {
   for (const size_t i : wanted) picked.push_back(all[i]);
   return picked;
 }
-// Returns a request that writes only blocks [first, end), and treats the earlier blocks as its
-// stored prefix.
+// Returns a smaller put that writes only blocks [first, end). It still lists the keys of the
+// earlier blocks, because they are the prefix of the new ones.
 PutRequest slice(const PutRequest& request, size_t first, size_t end);
 
-// put_in_chunks() sends each chunk as a separate put, so that a timeout does not lose earlier
-// chunks. end_of(first) returns the end of the chunk that starts at `first`. The blocks after a
-// failed chunk are not tried, and get that chunk's status.
+// A large transfer is split into chunks of consecutive blocks. Given the index of a chunk's first
+// block, a ChunkEnd callback returns the index after its last.
 using ChunkEnd = std::function<size_t(size_t first)>;
 using PutChunk =
     std::function<PutOutcome(const PutRequest& chunk, size_t first, size_t end, const CallLimits&)>;
+// Splits a large put into several smaller puts, so that a timeout does not lose the blocks that
+// were already sent. If an error ends the put early, the unsent blocks are reported as failed too.
 PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
                          const ChunkEnd& end_of, const PutChunk& put_chunk);
 
@@ -408,8 +429,9 @@ PutOutcome put_in_chunks(const PutRequest& request, const CallLimits& limits,
 // first block.
 using Fetch = std::function<GetOutcome(size_t first, const Memories& blocks, const CallLimits&)>;
 
-// get_in_chunks() reads one chunk after another, and stops early on timeout or cancellation.
 using GetChunk = std::function<GetOutcome(size_t first, size_t end, const CallLimits&)>;
+// Splits a large get into several smaller gets, and runs them in order. Stops early on timeout or
+// cancellation.
 GetOutcome get_in_chunks(size_t num_blocks, const CallLimits& limits, const ChunkEnd& end_of,
                          const GetChunk& get_chunk);
 

@@ -75,9 +75,11 @@ inline uint16_t world_size_of(const BlockKey& key) {
   return static_cast<uint16_t>(key.bytes[kChainBytes + 2] << 8 | key.bytes[kChainBytes + 3]);
 }
 
-// Evictions are remembered for longer for a sample of the keys, namely one in 2^kLongShift.
+// The store remembers recent evictions, so that it can explain misses. For a sample of 1 key in 32
+// (2^kLongShift), it keeps a longer history.
 inline constexpr unsigned kLongShift = 5;
-// This fingerprint bit marks the sampled keys whose eviction is remembered for longer.
+// The store keeps a longer eviction history for 1 block in 32. This bit is set in the fingerprints
+// of those blocks.
 inline constexpr uint64_t kLongBit = uint64_t{1} << 63;
 
 // Returns a block's 64-bit fingerprint. It ignores the rank in the key, so all ranks get the same

@@ -17,8 +17,8 @@ namespace kvstore {
 
 using ChainHash = std::array<uint8_t, kChainBytes>;
 
-// A Shard identifies the model-parallel rank whose KV data a block holds. It is stored big-endian
-// in the last 4 bytes of the block's key.
+// Each tensor-parallel rank stores its own share of a block, and a Shard says which share. The last
+// 4 bytes of a key hold the rank and the world size, both big-endian.
 struct Shard {
   uint16_t rank = 0;
   uint16_t world_size = 1;
@@ -56,8 +56,8 @@ inline uint64_t chain_id(const BlockKey& last, size_t depth) {
 void chain_keys(const ChainHash& parent, std::span<const uint32_t> tokens, size_t block_tokens,
                 std::span<const std::string_view> extra, Shard shard, std::span<BlockKey> keys);
 
-// Computes one block key per id. Each id already identifies a whole prompt prefix, so a key does
-// not depend on the previous one.
+// Computes block keys for a caller that hashes prefixes itself, and passes one integer id per
+// block. Each id already covers the whole prefix, so a key does not depend on the previous key.
 // REQUIRES: keys.size() == ids.size().
 void id_keys(const ChainHash& root, std::span<const uint64_t> ids, Shard shard,
              std::span<BlockKey> keys);

@@ -98,9 +98,9 @@ uint64_t load8(const uint8_t* from) {
   return word;
 }
 
-// This fallback copies a piece and then checksums it, for CPUs that have no combined loop. It
-// checksums the copy, which is still in cache, so the result matches the stored bytes even if
-// another thread modifies the source.
+// On CPUs without AVX, this fallback copies 8 KiB at a time and then checksums those bytes. The
+// checksum reads the destination, which is still in cache. It therefore matches the stored bytes
+// even if another thread modifies the source.
 template <uint32_t (*crc32c_path_fn)(uint32_t, const void*, size_t)>
 uint32_t copy_in_pieces(uint32_t crc, void* target, const void* source, size_t bytes) {
   constexpr size_t kPieceBytes = 8192;
@@ -138,8 +138,8 @@ constexpr size_t kLineBytes = 64;
 constexpr size_t kLaneLinesMax = 341;
 static_assert(kLaneLinesMax % 64 > 8 && kLaneLinesMax % 64 < 56);
 
-// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. The entries are
-// divided by x^33, to cancel a factor that the hardware multiplication adds.
+// Multiplying a CRC by entry i has the effect of appending i cache lines of zeros. The instructions
+// in shift_lines() also multiply the result by x^33, so each entry is divided by x^33 in advance.
 constexpr auto kShifts = [] {
   std::array<uint32_t, 2 * kLaneLinesMax + 1> shifts{};
   const uint32_t line = power_of_x(8 * kLineBytes);
@@ -244,8 +244,8 @@ KVSTORE_CRC_TARGET Three three_lanes(const ThreePieces& pieces, size_t bytes) {
 
 #if defined(__x86_64__)
 
-// Copies of at least this size use non-temporal stores. On Zen 3, the speedup over ordinary stores
-// was 1.05x at 2 KiB, 1.25x at 4 KiB and 1.4-1.6x at 64 KiB.
+// Copies smaller than this never use non-temporal stores. On Zen 3, such stores were 1.05x as fast
+// as ordinary ones at 2 KiB, 1.25x at 4 KiB and 1.4-1.6x at 64 KiB.
 //
 // Ordinary stores beat non-temporal ones (by 1.1-1.7x) only if the target is already in the CPU
 // cache, which is rare in a large pool.
@@ -388,10 +388,11 @@ uint32_t copy_crc32c_avx(uint32_t crc, void* target, const void* source, size_t 
 
 #define KVSTORE_FOLD_TARGET __attribute__((target("sse4.2,pclmul,avx512f,vpclmulqdq")))
 
-// Performs one CRC folding step: it shifts a cache line forward by `lines` cache lines, so that it
-// can be XORed into the data there. See kShifts for the constant 33.
+// "Folding" shortens the input without changing its CRC. The caller drops one cache line, and XORs
+// this function's result into a later one. `lines` is the distance between the two.
 template <unsigned lines>
 KVSTORE_FOLD_TARGET inline __m512i fold(__m512i line) {
+  // The multiplication below introduces an extra factor of x^33, so subtract 33 from the exponents.
   constexpr int64_t kEarly = power_of_x(512 * lines + 64 - 33),
                     kLate = power_of_x(512 * lines - 33);
   const __m512i shift = {kEarly, kLate, kEarly, kLate, kEarly, kLate, kEarly, kLate};
@@ -406,9 +407,11 @@ KVSTORE_FOLD_TARGET inline __m512i take_line(uint8_t* to, const uint8_t* from, s
   return line;
 }
 
-// Computes the CRC by folding with carry-less multiplication, using four accumulators to hide its
-// latency. For data in cache, this is 2.8 times as fast as the CRC instruction.
-// REQUIRES: `bytes` is a multiple of 64 and at least 256. If `copies` is set, the target is 64-byte
+// Reduces the input to 64 bytes with the same CRC, and then checksums those bytes. It uses
+// carry-less multiplication, with four accumulators to hide the latency. For data in cache, this is
+// 2.8 times as fast as the CRC instruction alone.
+//
+// REQUIRES: `bytes` is a multiple of 64 and at least 256. If `copies` is set, `to` is 64-byte
 // aligned.
 template <bool copies>
 KVSTORE_FOLD_TARGET uint64_t fold_lines(uint64_t sum, uint8_t* to, const uint8_t* from,
