@@ -32,8 +32,9 @@ BlockKey key_in(std::string_view bytes) {
   return keys_in(bytes).front();
 }
 
-// Applies a node's block changes to the master's index. Returns 0 on success, 1 if the node is
-// unknown, or 2 if the node must resync this stripe (partition) of its block table.
+// Updates the master's index with the blocks that a node added or dropped in one stripe (1/64 of
+// its block table). Returns 0 on success, 1 if the node is unknown, or 2 if the node must first
+// send the stripe's full contents.
 int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::string_view keys,
               std::string_view held) {
   if (stripe >= kStripes || keys.size() != held.size() * kKeyBytes)
@@ -50,7 +51,8 @@ int on_stripe(Master& master, uint32_t node, uint32_t stripe, bool whole, std::s
       without_gil_if(true, [&] { return master.on_stripes(node, {&delta, 1}); }));
 }
 
-// Returns (node, gone, keys, held), the fields of `Change` in proto/kvstore.proto.
+// Packs one node's block changes for the `Change` message of proto/kvstore.proto. `gone` means that
+// the node has left the cluster.
 py::tuple change_of(uint32_t node, bool gone, const std::vector<BlockEvent>& events) {
   std::string keys, held;
   keys.reserve(events.size() * kKeyBytes);
@@ -177,9 +179,10 @@ void bind_membership(MasterClass& master) {
            [](Master& self, std::string error) { self.registry.on_failure(std::move(error)); });
 }
 
-// A DescribedNode is the tuple (epoch, capacity_bytes, host, suspect).
+// Python describes a node as (epoch, capacity in bytes, host, suspect). The epoch is an id that
+// changes when the node restarts. A suspect node is unresponsive or is being drained.
 using DescribedNode = std::tuple<uint64_t, uint64_t, std::string, bool>;
-// A DescribedLoad is the tuple (eviction age in seconds, free bytes), or None.
+// Python describes a node's load as (seconds that an unused block survives, free bytes), or None.
 using DescribedLoad = std::optional<std::pair<double, uint64_t>>;
 std::vector<size_t> place_key(const py::bytes& key, const std::vector<DescribedNode>& nodes,
                               const std::string& host, const std::vector<DescribedLoad>& loads) {
@@ -255,7 +258,8 @@ void bind_blocks(MasterClass& master) {
 
 }  // namespace
 
-// Converts a node's state to a dict. `eviction_age_s` is None for a node of wire version 1.
+// Converts a node's state to a dict. Old nodes (protocol version 1) do not report `eviction_age_s`,
+// so it is None for them.
 py::dict to_python(const wire::NodeState& state) {
   py::dict fields, copied;
   const double age_s = static_cast<double>(state.load.eviction_age) / 1e9;

@@ -18,7 +18,7 @@ namespace {
 
 bool is_integer(py::handle object) {
   if (PyLong_Check(object.ptr())) return !PyBool_Check(object.ptr());
-  // NumPy arrays also have an __index__ method, so check that this is a NumPy integer.
+  // Accept NumPy integers too. Testing for __index__ is not enough, because arrays also have it.
   return PyIndex_Check(object.ptr()) != 0 && !py::isinstance<py::array>(object) &&
          py::isinstance(object, py::module_::import("numpy").attr("integer"));
 }
@@ -71,7 +71,7 @@ class BlockReader {
   ArrayReader reader_;
   std::vector<BlockMemory>* blocks_;
   ArrayView view_;
-  // runs_ and bytes_ accumulate the block that is currently being read.
+  // runs_ collects the memory ranges of the current block, and bytes_ is their total size.
   BlockMemory::Runs runs_;
   uint64_t bytes_ = 0;
 };
@@ -112,7 +112,8 @@ bool BlockReader::read_array(py::handle object) {
   return any_overlap({&whole, 1});
 }
 
-// Reshapes a flat array to one row per block. The view is unchanged if the block size is unknown.
+// The caller passed all its blocks in one flat array. This function reshapes view_ to have one row
+// per block. It does nothing if the block size cannot be determined.
 void BlockReader::cut_rows() {
   const size_t num_blocks = rules_.num_blocks;
   const uint64_t total = static_cast<uint64_t>(view_.shape[0]) * view_.item_bytes;

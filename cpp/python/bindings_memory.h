@@ -29,10 +29,11 @@ struct BufferRules {
 // hold the GIL when dropping the last reference.
 class Buffers {
  public:
-  // `blocks` is an array of shape (n, ...), a flat array with the bytes of n blocks, or a list or
-  // tuple of n items. An item is an array or a list of pieces, and a piece is an array or a
-  // (pointer, length) tuple. Raises InvalidArgument, SpecMismatch or BlockTooLarge, and then holds
-  // nothing.
+  // The Python caller can pass n blocks as an array of shape (n, ...), as one flat array, or as a
+  // list or tuple with one item per block. Each item is an array, a (pointer, length) tuple, or a
+  // list of those.
+  //
+  // Bad input raises InvalidArgument, SpecMismatch or BlockTooLarge, and leaks no Python reference.
   Buffers(pybind11::handle blocks, const BufferRules& rules);
   // Wraps pages of an engine's KV cache. `owner` is the Python object that keeps the pages alive.
   Buffers(std::vector<BlockMemory> blocks, std::vector<BlockMemory> marks,
@@ -42,18 +43,19 @@ class Buffers {
 
   // Returns the memory of each block. The list is empty after release().
   const std::vector<BlockMemory>& blocks() const { return blocks_; }
-  // Returns the address ranges used to detect that two calls share memory. To keep that check fast,
-  // each KV cache page is represented by a single byte.
+  // Returns the addresses to mark as busy during the call, so that conflicting calls are detected.
+  // For a paged KV cache, only the first byte of each page is listed, which keeps the check fast.
   const std::vector<BlockMemory>& lent() const { return marks_.empty() ? blocks_ : marks_; }
-  // Returns null for CPU memory. Blocks on a GPU must be accessed only through the returned object.
+  // Says which GPU holds the blocks, or returns null if they are in CPU memory. All access to GPU
+  // blocks must go through the returned object.
   const DeviceUse* device() const { return device_.get(); }
   void release();
 
  private:
   Exports exports_;
   std::vector<BlockMemory> blocks_;
-  // One byte stands in for each KV cache page, so that checking two calls for shared pages is fast.
-  // The list is empty for other buffers.
+  // marks_ lists the start address of each KV cache page. Comparing these addresses quickly shows
+  // whether two calls use the same page. The list is empty for ordinary arrays.
   std::vector<BlockMemory> marks_;
   std::unique_ptr<DeviceUse> device_;
 };

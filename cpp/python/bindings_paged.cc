@@ -1,5 +1,5 @@
-// An engine's paged KV cache is described here once, so that later calls need only page numbers.
-// Everything in this file requires the GIL.
+// This file lets an engine register its paged KV cache once, so that later calls pass only page
+// numbers. Everything in this file requires the GIL.
 #include <pybind11/numpy.h>
 #include <pybind11/stl.h>
 
@@ -18,8 +18,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Raises InvalidArgument if a page number is out of range. If the `once` flag is set, duplicate
-// page numbers are rejected too.
+// Raises InvalidArgument if a page number is out of range. Pass once=true to also reject a page
+// that is listed twice.
 void check_pages(const py::array_t<int64_t>& pages, size_t num_pages, bool once) {
   const auto numbers = pages.unchecked<1>();
   std::vector<bool> seen(once ? num_pages : 0);
@@ -64,9 +64,9 @@ class Pages {
   Exports exports_;
   DeviceArrays on_device_;
   size_t num_pages_ = 0;
-  // Consecutive pages are this many bytes apart. A negative stride is stored in two's complement.
+  // page_stride_ is the distance between pages in bytes. A negative stride uses two's complement.
   uint64_t page_stride_ = 0;
-  uintptr_t mark_ = 0;  // This is the address of the first byte of page 0.
+  uintptr_t mark_ = 0;  // mark_ is the address of page 0 in the engine's first array.
   std::shared_ptr<BlockMemory::Runs> runs_ = std::make_shared<BlockMemory::Runs>();
   BlockMemory first_page_;
 };

@@ -72,8 +72,8 @@ std::shared_ptr<Store> connect_store(const std::string& address, const Token& to
   return std::make_shared<Store>(std::move(store));
 }
 
-// This struct holds the service that a server runs, and the RDMA NICs through which clients read
-// the node's memory.
+// Serving holds what a server needs from its node or master: a factory for request handlers, the
+// number of SSDs, and the RDMA NICs.
 struct Serving {
   OpenService open;
   size_t disks = 0;
@@ -279,11 +279,13 @@ class ServerHandle {
   }
   const pid_t pid_;
   const std::shared_ptr<Revocations> revocations_;
-  std::shared_ptr<Node> node_;               // The node is null if the server belongs to a master.
-  std::vector<std::weak_ptr<Fabric>> nics_;  // The server owns these fabrics.
+  std::shared_ptr<Node> node_;  // node_ is null if the server belongs to a master.
+  // nics_ points to the UCX context of each RDMA NIC. The server owns these contexts.
+  std::vector<std::weak_ptr<Fabric>> nics_;
   std::shared_ptr<Server> server_;
   std::shared_ptr<std::atomic<uint32_t>> disks_full_ = std::make_shared<std::atomic<uint32_t>>();
-  std::shared_ptr<Membership> membership_;  // The membership must be destroyed before the server.
+  // membership_ calls into server_, so membership_ must be destroyed first.
+  std::shared_ptr<Membership> membership_;
 };
 
 // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature pybind11 asks for

@@ -14,8 +14,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// Returns each namespace's usage. Hit counts are summed over all masters, unless the `own` flag
-// limits them to this master.
+// Returns each namespace's usage. By default, the hit counts are summed over all masters. With
+// own=true, they cover only this master.
 py::list uses(Master& master, bool own) {
   py::list all;
   auto matched = master.other_masters.sums(monotonic_now());

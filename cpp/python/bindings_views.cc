@@ -12,8 +12,8 @@ namespace py = pybind11;
 namespace kvstore {
 namespace {
 
-// ViewHold keeps a lease open for zero-copy views. The lease ends once the Python `Hit` object has
-// been closed and its last memoryview has been released.
+// ViewHold keeps blocks leased while Python reads them in place through memoryviews. The lease ends
+// once the user has closed the lookup result (`Hit`) and released every memoryview.
 struct ViewHold {
   std::shared_ptr<Transport> store;
   std::shared_ptr<LeaseBatch> leases;
@@ -149,7 +149,8 @@ class Leases {
     return to_python(outcome, blocks);
   }
 
-  // Returns a list of memoryviews for each block, with one memoryview per extent.
+  // Returns a list of memoryviews for each block. A block may be scattered in memory, so each
+  // contiguous piece gets its own memoryview.
   py::list views() {
     const Store::Call call(*store_);
     const auto batch = open_batch();
@@ -206,8 +207,8 @@ class Leases {
     return {reinterpret_cast<const char*>(&ticket), sizeof ticket};
   }
 
-  // Releases the lease, and returns whether it was still valid. If views are exported, the lease
-  // lasts until the last one is released. This function also works after the store is closed.
+  // Releases the lease, and returns whether it was still valid. If Python still has memoryviews of
+  // the blocks, the lease lasts until they are gone. The call also works on a closed store.
   bool release() {
     check_fork(store_->pid());
     if (released_) return held_;
@@ -237,13 +238,14 @@ class Leases {
   }
 
   const std::shared_ptr<Store> store_;
-  std::shared_ptr<Transport> transport_;  // release() resets this pointer.
-  // Methods use this reference instead of transport_, because release() may reset transport_ from
-  // another thread. The reference is valid while the store is open.
+  std::shared_ptr<Transport> transport_;  // transport_ is null once the lease has been released.
+  // maker_ is the same object as *transport_. Methods use maker_ because another thread may call
+  // release(), which sets transport_ to null. maker_ stays valid while the store is open.
   Transport& maker_ = *transport_;
-  std::shared_ptr<LeaseBatch> batch_;  // release() resets this pointer.
+  std::shared_ptr<LeaseBatch> batch_;  // batch_ holds the leased blocks until release() is called.
   std::vector<uint64_t> lengths_;
-  // Each flag is true if that block was counted as a cache hit and has not been read yet.
+  // The statistics count cache hits that later fail to load. awaited_[i] is true if block i was
+  // reported as a hit. A failed read clears the flag, so that the block is counted only once.
   std::vector<bool> awaited_;
   std::shared_ptr<ViewHold> hold_;
   bool released_ = false;
@@ -257,7 +259,7 @@ class Grants {
   Grants(std::shared_ptr<Store> store, Transport& transport, std::shared_ptr<GrantBatch> batch)
       : store_(std::move(store)), transport_(transport), batch_(std::move(batch)) {}
   ~Grants() {
-    // Abort an unfinished put, unless closing the store has already freed its slots.
+    // Abort the put if it is unfinished. A closed store has already freed the put's memory.
     if (getpid() == store_->pid() && !ended_ && !store_->closed()) end(0, false);
   }
   Grants(const Grants&) = delete;
@@ -334,8 +336,9 @@ class Grants {
 
 // ---- creating leases and grants -----------------------------------------------------------------
 
-// Acquires read leases or write reservations, and also returns the transport used. The caller must
-// release them through that same transport, even if the store has since switched to another.
+// Calls `open` to lease or reserve blocks, and returns (transport used, blocks). The caller must
+// release the blocks through that transport, because the store may switch from its single-node
+// transport to its cluster transport.
 auto open_batch(const Store& store, const Store::Call& call, const auto& open) {
   return call.run(store.should_release_gil(0), [&](Transport& to) {
     return std::pair(std::shared_ptr<Transport>(call.choice(), &to), open(to));
@@ -374,8 +377,8 @@ std::shared_ptr<Grants> reserve(const std::shared_ptr<Store>& store, const py::b
   const auto opened =
       open_batch(*store, call, [&](Transport& to) { return to.reserve(put.request, limits); });
   Transport& transport = *opened.first;
-  // Create the Grants object before waiting for space, so that its destructor aborts the put if the
-  // wait is interrupted.
+  // The wait for free space below can be interrupted. Create `grants` first, so that its destructor
+  // aborts the put in that case.
   auto grants = std::make_shared<Grants>(store, transport, opened.second);
   without_gil_if(store->should_release_gil(0),
                  [&] { transport.reserve_more(*opened.second, chain, limits); });

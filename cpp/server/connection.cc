@@ -29,8 +29,8 @@ constexpr size_t kLoansMax = 16;
 constexpr size_t kKeptInputBytes = size_t{16} << 10;
 constexpr uint64_t kSlowestBytesPerSecond = uint64_t{64} << 10;
 
-// Returns true if a client with a tenant's token may send this request type. List only requests
-// that cannot reach beyond the session's namespace.
+// Returns true if a client with a tenant's token may send this request type. To keep tenants
+// isolated, every request listed here must stay within the client's own namespace.
 bool is_for_tenants(wire::Type type) {
   using enum wire::Type;
   static constexpr wire::Type kAllowed[] = {
@@ -57,16 +57,16 @@ Connection::~Connection() {
   if (sending_ && sending_->reply.sent) sending_->reply.sent();
   if (sending_ && sending_->reply.unheard) sending_->reply.unheard();
   if (unheard_ && peer_->trails.severed(id_) >= last_.served) unheard_ = nullptr;
-  // If the client hung up before receiving a reply, release the leases granted in that reply. If
-  // the server is the one closing, keep them, because the client may be reading the blocks.
+  // If the client missed our last reply, release the leases granted in that reply. Keep them when
+  // we close for a shutdown or an expired token, because the client may be reading the blocks.
   if (unheard_ && !stopping_ && expired_at_ == kNever) unheard_();
   if (stage_ == Stage::kProof && !sending_ && !ended_here_ && !stopping_)
     log_unfinished_handshake();
   if (peer_ == nullptr) return;
   peer_->connections.fetch_sub(1);
   const bool was_over = over();
-  // Mark the connection as ended only after its RDMA transfer has finished. Otherwise the client
-  // could retry the put on another connection while the transfer still writes to the pool.
+  // A worker thread may still be copying a put's data into the pool by RDMA. The client must not
+  // retry the put during that copy. So report the connection as closed only when the copy is done.
   std::shared_ptr<void> ending(nullptr, [peer = peer_, id = id_, last = std::move(last_)](void*) {
     peer->trails.ended(id, last);
   });
@@ -79,10 +79,11 @@ Connection::~Connection() {
   if (ended) parts_.sweep();
 }
 
-// Logs that a client hung up during the handshake. For clients older than wire version 3, a hang-up
-// is the only sign of a wrong token.
+// Logs that a client hung up during the handshake. This can indicate a wrong token, because clients
+// before kvstore 0.3 just hang up when the tokens differ.
 void Connection::log_unfinished_handshake() {
-  // Hang-ups are normal on a Unix socket, which clients probe to find out whether a node is local.
+  // A client that wants shared memory tries the Unix socket, and hangs up if the wrong node
+  // answers. That is normal, so do not log it.
   if (hello_.wants_memory && version_ >= 3) return;
   if (hello_.wants_memory || version_ >= 3) {
     parts_.log_event("info", "connection closed", named("the client hung up during the handshake"));
@@ -125,7 +126,8 @@ bool Connection::idle() const {
 }
 
 void Connection::expect_progress(Nanos now, uint64_t bytes) {
-  if (stage_ != Stage::kReady) return;  // The handshake has its own deadline.
+  // The whole handshake has one fixed deadline, so do not extend it for each message.
+  if (stage_ != Stage::kReady) return;
   still_ = now + parts_.stall;
   deadline_ = still_ + static_cast<Nanos>(bytes / kSlowestBytesPerSecond) * 1000 * kMillisecond;
 }
@@ -207,8 +209,8 @@ Connection::Step Connection::receive(uint64_t* turn) {
   count_in(moved.bytes);
   *turn -= std::min<uint64_t>(*turn, moved.bytes);
   has_moved();
-  // A new message normally proves that the client received the last reply, so cancel the cleanup
-  // for a lost reply. With failover it proves nothing, because the client pings while it waits.
+  // The client is sending again, so it has received our last reply. Drop the callback that handles
+  // a lost reply. Clients that can fail over are the exception: they send pings while they wait.
   if (!may_fail_over_) unheard_ = nullptr;
   input_.erase(input_.begin(), input_.begin() + static_cast<ptrdiff_t>(used_));
   used_ = 0;
@@ -258,8 +260,8 @@ Connection::Step Connection::take_message(Nanos now, uint64_t* turn) {
   return Step::kOn;
 }
 
-// Receives a payload. Bytes that are already buffered are copied, and the rest is read directly
-// into the slots.
+// Receives a put's data into the memory reserved for its blocks. Bytes that are already in the
+// input buffer are copied. The rest goes straight from the socket to the blocks.
 Connection::Step Connection::fill(uint64_t* turn) {
   while (!cursor_->full() && !waiting().empty()) {
     const std::span<uint8_t> target = cursor_->here();
@@ -315,7 +317,8 @@ void Connection::handle(const wire::FrameHeader& header, std::span<const uint8_t
 }
 
 void Connection::handle_hello(std::span<const uint8_t> body) {
-  // Hello starts with the supported version range in every wire version, so check that first.
+  // Check that we share a protocol version with the client before decoding the whole message. In
+  // every version, Hello starts with the client's lowest and highest supported versions.
   wire::Reader range(body);
   const auto least = range.number<uint16_t>();
   const auto most = range.number<uint16_t>();
@@ -360,8 +363,8 @@ Reply Connection::challenge() {
   };
   challenge_.proof = prove(secrets_.front());
   if (secrets_.size() > 1) challenge_.other_proofs.push_back(prove(secrets_.back()));
-  // Also prove that the server knows the revoked token. A client with that token then continues the
-  // handshake, and can be told that its token was revoked.
+  // A client continues the handshake only if the server proves that it knows the client's token.
+  // Send a proof for the revoked token too, so that its users get a clear "token revoked" error.
   if (!revoked_secret_.empty()) challenge_.other_proofs.push_back(prove(revoked_secret_));
   stage_ = Stage::kProof;
   return reply_with(challenge_);
@@ -470,7 +473,7 @@ void Connection::handle_request(const wire::FrameHeader& header, std::span<const
   }
   request_type_ = header.type;
   request_at_ = monotonic_now();
-  // A request to list the sessions is answered here, since it is the same for nodes and masters.
+  // Nodes and masters list their sessions in the same way, so this shared code answers for both.
   if (header.type == wire::Type::kSessions) {
     send(body.empty() && header.payload_bytes == 0
              ? reply_with(parts_.peers.list(*peer_, now))

@@ -1,16 +1,17 @@
 // Connection is the non-blocking state machine for one client socket of a server.
 //
-// The handshake proves that both sides have the token:
+// In the handshake, the client and the server prove to each other that they know the secret token:
 //   1. The client sends Hello.
 //   2. The server sends Challenge, with a nonce and its own proof.
 //   3. The client sends Proof.
 //   4. The server sends Welcome.
-// Requests then follow one at a time, each with a header, a body and an optional payload. Payloads
-// move directly between the socket and the pool's slots. The connection closes when its token is
-// rotated out or revoked.
 //
-// Only the thread of its Loop may use a Connection. It owns the socket and the request in progress,
-// whose resources the destructor releases.
+// After the handshake, the client sends one request at a time. Each has a header, a body and an
+// optional payload of block data. Payloads move directly between the socket and the node's memory
+// pool. The connection closes when its token is rotated out or revoked.
+//
+// A Connection may be used only on its event loop's thread. Its destructor closes the socket, and
+// frees whatever the current request holds.
 #pragma once
 
 #include <array>
@@ -44,12 +45,15 @@ struct ServerParts {
   uint64_t epoch = 0;
   uint32_t connections_of_a_peer = 0;
   Nanos hello = 0;  // The handshake must finish within this timeout.
-  Nanos stall = 0;  // A connection is closed if it stalls for this long in mid-message.
+  // `stall` is the longest pause allowed in the middle of a message. A longer pause closes the
+  // connection.
+  Nanos stall = 0;
   Peers& peers;
   ServerCounters counters;
-  // `paths` is empty unless the node has several addresses. The list is fixed once serving starts.
+  // `paths` has traffic counters for each of the node's network addresses. It is empty on a node
+  // with only one address. The list is fixed once serving starts.
   std::deque<PathCounters> paths;
-  std::deque<PathCounters> nics;  // `nics` has one entry for each RDMA NIC.
+  std::deque<PathCounters> nics;  // `nics` has traffic counters for each RDMA NIC.
   std::function<void(const std::string& level, const std::string& event,
                      std::vector<std::pair<std::string, std::string>> fields)>
       log_event;
@@ -94,7 +98,7 @@ class Connection {
   bool over() const {
     return peer_ != nullptr && (peer_->over.load() || peer_->trails.severed(id_));
   }
-  // Stops accepting requests, and refuses a request that is still waiting, such as for free space.
+  // Stops accepting requests. A waiting request, such as a put that needs free space, is refused.
   void stop_after_reply(Nanos now);
 
  private:
@@ -123,7 +127,7 @@ class Connection {
   void expect_progress(Nanos now, uint64_t bytes);
   void has_moved();
   void at_rest();
-  // The failover methods below, except end_loans(), are defined in connection_paths.cc.
+  // Most of the methods below serve network failover, and are defined in connection_paths.cc.
   void count_in(uint64_t bytes);
   void count_out(uint64_t bytes);
   void handle_ping(const wire::Ping& ping);
@@ -140,27 +144,31 @@ class Connection {
   // During the handshake, secrets_ holds all valid tokens. Afterwards it holds only the token with
   // which the client authenticated.
   std::vector<std::string> secrets_;
-  // This is the tenant's last revoked token. It lets the handshake tell a client that its token was
-  // revoked.
+  // revoked_secret_ is the tenant's most recently revoked token. A client that still uses it gets a
+  // clear "token revoked" error.
   std::string revoked_secret_;
-  // credentials_seen_ is the value of Credentials::changes() when secrets_ was last validated.
+  // credentials_seen_ is the last value read from Credentials::changes(). When that counter moves,
+  // the client's token must be checked again.
   uint64_t credentials_seen_ = 0;
   Nanos expired_at_ = kNever;
   bool ended_here_ = false;  // The flag is set if the server refused or timed out the connection.
   Stage stage_ = Stage::kHello;
-  Nanos deadline_;        // The handshake or the current message must be complete by this time.
-  Nanos still_ = kNever;  // The connection has stalled if no byte moves before this time.
-  Nanos now_ = 0;         // now_ is the time at which the current advance() began.
+  Nanos deadline_;  // The handshake or the current message must be complete by this time.
+  // still_ is the deadline for sending or receiving the next byte of the current message.
+  Nanos still_ = kNever;
+  Nanos now_ = 0;  // now_ is the time at which the current advance() began.
   bool stopping_ = false;
   bool control_ = false;
   uint16_t version_ = 1;  // version_ is the wire version negotiated in the handshake.
   wire::Hello hello_;
   wire::Challenge challenge_;
   std::shared_ptr<Peer> peer_;
-  // may_fail_over_ is true if the client has another network path to this server, because either
-  // side has several addresses or NICs.
+  // may_fail_over_ is true if the client might retry a request over another network path. We assume
+  // so if this node has several addresses, or once the client has sent a Ping.
   bool may_fail_over_ = !parts_.paths.empty();
-  PathCounters* path_ = nullptr;  // path_ is null until a Ping identifies the connection's path.
+  // path_ points to the traffic counters of the server address that this connection uses. It is
+  // null until the client names that address in a Ping.
+  PathCounters* path_ = nullptr;
   // last_ records the last request served. After a failover, the client uses it to learn whether
   // its request took effect.
   wire::Severed last_{0, 0, {}};
@@ -172,19 +180,21 @@ class Connection {
   // The fields below describe the request in progress.
   uint64_t request_ = 0;
   wire::Type request_type_{};
-  Nanos request_at_ = 0;  // The request's start time is zero during the handshake.
+  Nanos request_at_ = 0;  // request_at_ is when the request arrived, or zero during the handshake.
   wire::TraceId trace_{};
   std::optional<Sink> sink_;
   std::optional<SinkCursor> cursor_;
   std::function<std::optional<Reply>()> again_;
   bool slow_ = false;
-  // fetching_ is valid while a worker thread reads a put's data by RDMA. The destructor uses it to
-  // postpone its cleanup until that read has finished.
+  // The connection may close while a worker thread is fetching a put's data by RDMA. The destructor
+  // then stores a cleanup step in fetching_, and that step runs when the worker is done.
   std::weak_ptr<std::shared_ptr<void>> fetching_;
   std::optional<Sending> sending_;
-  // This callback releases the leases granted in the last reply if the client never received it.
+  // If the last reply is lost, the client cannot release the leases granted in it. The server then
+  // calls unheard_ to release them.
   std::function<void()> unheard_;
-  // A Loan keeps the memory of a sent payload from being reused until the client confirms receipt.
+  // Blocks that are sent without a copy must stay unchanged until the client has read them. A Loan
+  // protects the blocks of one reply until the client confirms receipt.
   struct Loan {
     uint64_t request;
     Nanos deadline;

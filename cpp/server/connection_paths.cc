@@ -1,11 +1,12 @@
-// This file implements a connection's side of failover between network paths (paths.h). A request
-// must not take effect twice:
-//   1. A client sends request 7 on connection A, whose path then fails.
-//   2. The client sends Sever for A on connection B.
-//   3. The server closes A, so that bytes still in flight there have no effect.
-//   4. The server answers with Severed, which has the number of A's last served request and, if
-//      that request is not idempotent, its reply.
-//   5. The client uses that reply if there is one, and resends request 7 if it was not served.
+// This file implements the server's side of network failover, in which a client moves from a broken
+// connection to a working one. The interrupted request must not take effect twice.
+//
+// Suppose that connection A breaks during request 7. Over connection B, the client asks the server
+// to close A (the Sever message). Once A is closed, bytes still in flight on it have no effect.
+//
+// The server then tells the client which request it served last on the broken connection (the
+// Severed message). If that request is unsafe to repeat, the server attaches its saved reply. The
+// client resends a request that was never served.
 #include "server/connection.h"
 #include "values/timing.h"
 

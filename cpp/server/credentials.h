@@ -15,7 +15,8 @@ struct Credentials {
   Token token;
   std::shared_ptr<Revocations> revocations;
 
-  // Returns a tenant's valid tokens, the current one first. An empty `tenant` means the cluster.
+  // Returns a tenant's valid tokens, the current one first. Pass an empty `tenant` to get the
+  // cluster-wide tokens.
   std::vector<std::string> accepted(const std::string& tenant) const {
     const Token::Secrets secrets = token.get();
     std::vector<std::string> all{secrets.current};
@@ -30,7 +31,7 @@ struct Credentials {
     const uint32_t generation = revocations->generation(tenant);
     return generation == 0 ? "" : wire::tenant_token(token.get().current, tenant, generation - 1);
   }
-  // Returns a counter that increases whenever accepted() may have changed. It takes no lock.
+  // Returns a counter that increases whenever the valid tokens may have changed. It takes no lock.
   uint64_t changes() const { return token.changes() + revocations->changes(); }
 };
 

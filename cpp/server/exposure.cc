@@ -16,8 +16,8 @@ constexpr uint64_t kPieceFramesMax = (uint64_t{1} << 30) / kFrameBytes;
 constexpr uint64_t kPiecesFew = 16;
 constexpr std::chrono::milliseconds kLookAtPool{5};
 
-// The pool is registered for RDMA as several regions, and this function returns their size. It is
-// normally min(pool size / 16, 1 GiB), but grows if there would be over wire::kPiecesMax regions.
+// The pool is registered for RDMA in pieces. Returns the size of one piece: 1/16 of the pool,
+// capped at 1 GiB. A huge pool gets larger pieces, because the protocol allows only 4,096 of them.
 uint64_t piece_bytes_of(uint64_t frames) {
   const auto share = [&](uint64_t pieces) { return (frames + pieces - 1) / pieces; };
   return kFrameBytes *
@@ -31,8 +31,8 @@ const Result* if_made(const std::shared_future<Result>& future) {
   return made ? &future.get() : nullptr;
 }
 
-// The first call starts make() on a background thread. Calls return null until make() has finished,
-// and its result from then on.
+// Polls for the result of make(), and returns null until it is ready. The first call starts make()
+// on a background thread.
 template <class Result, class Make>
 const Result* when_made(std::shared_future<Result>& future, Make make) {
   if (!future.valid()) future = std::async(std::launch::async, std::move(make));
@@ -89,8 +89,8 @@ std::optional<wire::Reached> Exposure::reach(bool by_nic, bool in_pieces) try {
   reached.blocks = reinterpret_cast<uintptr_t>(node_->segment().data());
   reached.piece_bytes = piece_bytes_;
   bool registering = false;
-  // Adds one NIC's RDMA remote keys to the reply. Returns the key for the whole pool if the client
-  // needs a single key, and otherwise an empty string.
+  // add_keys adds one NIC's RDMA remote keys (rkeys) to the reply. Old clients expect a single key
+  // for the whole pool, so for them it also returns that key.
   const auto add_keys = [&](Port& port, const std::shared_ptr<Fabric>& fabric) {
     const Regions* const regions = when_made(in_pieces ? port.pieces : port.whole,
                                              [=, this] { return lend(*fabric, in_pieces); });

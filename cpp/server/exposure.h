@@ -4,12 +4,13 @@
 // The pool is registered as several RDMA regions, because some NICs refuse regions above 2 GiB, and
 // a long registration stalls other calls into the NIC's library.
 //
-// Clients older than wire version 4 need a single remote key. When one connects, the whole pool is
-// additionally registered as one region.
+// Clients before kvstore 0.4 expect one RDMA remote key for the whole pool. When such a client
+// connects, the pool is registered a second time, in one piece.
 //
-// All methods are thread-safe. None blocks, because RDMA memory registration runs on background
-// threads. An Exposure owns the registered regions. Connections to its UCX ports are not
-// authenticated.
+// All methods are thread-safe. Memory is registered for RDMA on background threads, and only the
+// destructor waits for them. The memory stays registered until the Exposure is destroyed.
+//
+// Connections to the node's UCX ports are not authenticated.
 #pragma once
 
 #include <atomic>
@@ -36,14 +37,16 @@ class Exposure {
   Exposure& operator=(const Exposure&) = delete;
 
   const Fabrics& nics() const { return nics_; }  // Returns the node's RDMA NICs, if any.
-  // Returns the UCX context (Fabric) of the NIC with this index, or null if it is not open.
+  // Returns the UCX context of the NIC with this index. An out-of-range index selects the fallback
+  // context, which is null until it has been opened.
   std::shared_ptr<Fabric> fabric(uint8_t nic);
-  // Returns the UCX addresses and remote keys with which a client can read the pool. If the pool is
-  // not registered for RDMA yet, this starts the registration and returns nullopt, and the caller
-  // must retry.
+  // Returns the UCX addresses and remote keys with which a client can read the pool. A result of
+  // nullopt means that setup is still running in the background, and the caller must retry. With
+  // in_pieces=true, the addresses are returned early, without keys, while the pool is registering.
   std::optional<wire::Reached> reach(bool by_nic, bool in_pieces);
 
-  std::atomic<unsigned> num_probes{0};  // num_probes counts the clients' RDMA probes in progress.
+  // num_probes is the number of RDMA connection tests that clients are running right now.
+  std::atomic<unsigned> num_probes{0};
 
  private:
   struct Opened {
@@ -65,12 +68,13 @@ class Exposure {
   const Fabrics nics_;
   const uint64_t piece_bytes_;
   std::atomic<bool> ending_{false};
-  std::mutex mutex_;
-  // mutex_ guards the fields below.
-  // general_ is a fallback UCX context for clients that have no RDMA NIC or run kvstore 0.2. A node
-  // with RDMA NICs opens it only on demand, to avoid registering the whole pool once more.
+  std::mutex mutex_;  // mutex_ guards the fields below.
+  // general_ is a fallback UCX context for clients that have no RDMA NIC or run kvstore 0.2. Each
+  // context must register the whole pool, so a node with RDMA NICs opens this one only on demand.
   std::shared_future<Opened> general_;
-  std::vector<Port> ports_;  // ports_ has one entry per NIC, plus a last one for general_.
+  // ports_[i] holds the memory registered with NIC i. One extra entry at the end serves the
+  // fallback UCX context.
+  std::vector<Port> ports_;
 };
 
 }  // namespace kvstore

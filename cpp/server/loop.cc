@@ -15,12 +15,14 @@ namespace kvstore {
 namespace {
 
 constexpr int kEventsAtOnce = 64;
-// On a host with more than two CPUs, a busy loop polls for this long before it blocks.
+// kSpin is how long an active event loop busy-polls before it sleeps. Hosts with one or two CPUs
+// never busy-poll.
 constexpr Nanos kSpin = kMillisecond / 20;
 constexpr int kParkedPause = 1;  // Waiting requests are retried at this interval, in milliseconds.
 // Epoll id 0 is the wake-up event, and the listeners' ids start at 1.
 constexpr uint64_t kWakeId = 0;
-// The epoll ids of watched processes start here, and those of connections at 1 << 32.
+// Epoll also reports when a local client's process exits. The ids of those events start at
+// kFirstWatch. Connection ids start at 1 << 32.
 constexpr uint64_t kFirstWatch = uint64_t{1} << 31;
 
 uint32_t interest(Connection::Wants wants) {
@@ -99,7 +101,8 @@ void Loop::answer(uint64_t id, Reply reply) {
       return connection.answer(std::move(*holder), monotonic_now());
     });
     if (there) return;
-    // The connection has closed, so release the leases that the reply holds.
+    // The connection closed while a worker thread was preparing this reply. Nobody will receive the
+    // reply, so release its leases here.
     if (holder->sent) holder->sent();
     if (holder->unheard) holder->unheard();
   });
@@ -249,7 +252,8 @@ void Loop::accept_all(Descriptor& listener) {
   try {
     spare_ = std::make_unique<Event>();
   } catch (const std::system_error&) {
-    // With no file descriptor in reserve, the next client has to wait in the listen backlog.
+    // The spare file descriptor could not be reopened. Without it we cannot refuse the next client,
+    // which has to wait in the listen backlog.
     spare_ = nullptr;
   }
   if (refused) return;

@@ -28,8 +28,9 @@ class Loop {
   void listen(std::vector<Descriptor> listeners);  // REQUIRES: start() has not been called yet.
   void add(uint64_t id, Descriptor socket);
   void answer(uint64_t id, Reply reply);
-  void watch(std::shared_ptr<Peer> peer);  // Ends the peer's session when its process dies.
-  // Wakes the loop to retry the requests that are waiting.
+  // Watches a local client's process, and ends the client's session when the process dies.
+  void watch(std::shared_ptr<Peer> peer);
+  // Wakes the loop to retry waiting requests, such as a put that waits for free space.
   void look_again() {
     if (any_parked_.load()) wake_.signal();
   }
@@ -70,12 +71,13 @@ class Loop {
   std::unordered_map<uint64_t, Served> connections_;
   std::unordered_set<uint64_t> parked_;
   std::atomic<bool> any_parked_{false};
-  // These connections have yielded with work left, and are advanced again after the others.
+  // unfinished_ lists the connections that yielded with work left. They run again after the others.
   std::unordered_set<uint64_t> unfinished_;
   std::unordered_map<uint64_t, std::shared_ptr<Peer>> watched_;
   uint64_t next_watch_ = 0;
   Nanos next_look_ = 0;  // The deadlines of all connections are next checked at this time.
-  // After descriptors ran out, accepting resumes at this time. Zero means that it is not paused.
+  // The loop stops accepting connections for a while when file descriptors run out. accept_again_
+  // is the end of that pause, or zero if there is no pause.
   Nanos accept_again_ = 0;
   bool spinning_ = false;  // The loop busy-polls if its last wait was short.
   bool stopping_seen_ = false;

@@ -1,5 +1,6 @@
-// This file has a server's state for failover between network paths (wire/wire_paths.h): counters
-// for each path, and a record of how each session's connections ended. Both types are thread-safe.
+// This file has the server's state for network failover (wire/wire_paths.h). PathCounters counts
+// the traffic on one address or NIC. Trails remembers how a client's connections ended. Both are
+// thread-safe.
 #pragma once
 
 #include <atomic>
@@ -16,9 +17,9 @@ struct PathCounters {
   explicit PathCounters(std::string advertised) : address(std::move(advertised)) {}
   const std::string address;
   std::atomic<uint64_t> bytes_in{0}, bytes_out{0}, failures{0};
-  // Until this time, further failures of the path are counted but not logged.
+  // quiet_until rate-limits the "path failed" warning. Failures before this time are only counted.
   std::atomic<Nanos> quiet_until{0};
-  // This flag is set when a client reports that the network path has failed, and cleared when data
+  // `down` is set when the server logs that this network path has failed. It is cleared when data
   // arrives over the path again.
   std::atomic<bool> down{false};
 };
@@ -30,16 +31,16 @@ class Trails {
   void opened(uint64_t connection);
   void ended(uint64_t connection, wire::Severed last);
   void sever(const wire::Sever& message);
-  // Returns nullopt unless the client has abandoned this connection in a failover. In that case,
-  // returns the id of the last request for which the client received a reply.
+  // A client that abandons a connection in a failover says which reply it received last. Returns
+  // that reply's request id, or nullopt if the connection has not been abandoned.
   std::optional<uint64_t> severed(uint64_t connection) const;
   // Returns the last request served on a closed connection, or nullopt while it is still open.
   std::optional<wire::Severed> outcome(uint64_t connection) const;
 
  private:
-  mutable std::mutex mutex_;
-  // mutex_ guards the fields below. open_ has one entry per open connection; see severed() for its
-  // value.
+  mutable std::mutex mutex_;  // mutex_ guards the fields below.
+  // open_ has one entry per open connection, initially nullopt. When the client abandons a
+  // connection, its entry gets the id of the last reply that the client received.
   std::map<uint64_t, std::optional<uint64_t>> open_;
   size_t kept_bytes_ = 0;
   // Only the most recently closed connections are remembered.

@@ -11,8 +11,8 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kTenantsNamespacesMax = 4096, kTenantsPartSizesMax = 32;
-// The count of namespaces that a tenant has used is reset once a day. Resetting is safe, because
-// idle namespaces expire and free most of their state.
+// A tenant may use only a limited number of namespaces per day. Restarting the count each day is
+// safe, because idle namespaces expire and free most of their state.
 constexpr Nanos kNamespacesPeriod = 86'400'000 * kMillisecond;
 
 bool dead(const PeerProcess& process) {
@@ -117,8 +117,8 @@ bool Peers::lost(Peer& peer, uint64_t connection) {
     peer.control = 0;
     peer.service->lost();
   }
-  // Check whether the session can end, even if only a data connection has closed. A session with
-  // open leases can outlive its control connection.
+  // A session outlives its main (control) connection if the client still uses shared memory. So
+  // whenever any connection closes, check whether the session can now end.
   if (peer.over.load() || peer.control != 0) return false;
   if (peer.maps_memory && !dead(peer.process) && !peer.service->end_if_idle()) return false;
   end(peer);

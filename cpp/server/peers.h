@@ -1,11 +1,10 @@
-// Peers owns the client sessions of a server, and decides when a session may be resumed and when it
-// ends.
-//   1. enter() opens a session for a control connection.
-//   2. join() adds data connections.
-//   3. lost() is called for each connection that closes.
-// A session normally ends with its control connection. The exception is a client that maps the pool
-// and still holds grants, views or pins. Its session lasts until it releases them over another
-// connection or its process dies, and the same process may resume it with a new control connection.
+// Peers owns the client sessions of a server. A client's first connection, called the control
+// connection, opens the session with enter(). Extra connections for data attach with join(). The
+// session normally ends when the control connection closes.
+//
+// A shared-memory client may still hold reserved blocks, zero-copy views or pins after it
+// disconnects. Its session then stays open until the client releases them or its process dies. The
+// same process may reconnect and resume the session.
 //
 // All methods are thread-safe. Peers::mutex_ must be locked before any session's mutex.
 #pragma once
@@ -38,19 +37,22 @@ struct Peer {
   const Id id;  // The session id is a secret shared with the client.
   const std::string digest;
   const std::unique_ptr<Service> service;
-  // maps_memory is true if the client maps the pool as shared memory. That requires a Unix socket,
-  // through which the server identifies the client's process.
+  // maps_memory is true if the client maps the pool as shared memory. Such a client must connect
+  // over a Unix socket, so that the server can identify its process.
   const bool maps_memory;
-  std::string tenant;  // The tenant comes from the token, and is constant after Peers::enter().
+  // `tenant` names the tenant whose token the client presented. It is empty for the cluster-wide
+  // token, and constant after Peers::enter().
+  std::string tenant;
   // `process` identifies a shared-memory client. It is constant after Peers::enter().
   PeerProcess process;
-  wire::ListedSession listed;  // This description is constant after Peers::enter().
-  Nanos opened = 0;            // The opening time is constant after Peers::enter().
+  // `listed` is what an operator sees when listing sessions. It is constant after Peers::enter().
+  wire::ListedSession listed;
+  Nanos opened = 0;  // `opened` is the session's start time. It is constant after Peers::enter().
   // `control` is the control connection's id, or zero if it was lost. Peers::mutex_ guards it.
   uint64_t control = 0;
   Trails trails;
   std::atomic<uint32_t> connections{0};
-  // `over` is set when the session has ended, and its connections must be closed.
+  // `over` becomes true when the session ends. The event loops then close its connections.
   std::atomic<bool> over{false};
   std::string label() const;  // Returns a short session name for log lines.
   LogFields named() const;    // Returns the session, peer address and tenant as log fields.
@@ -67,15 +69,15 @@ class Peers {
     wire::Why why = wire::Why::kNamespace;
     std::string refusal;
   };
-  // Opens or resumes a session for a control connection. `maps_memory` means that the client wants
-  // shared memory and its process has been identified.
+  // Opens or resumes a client's session, with `connection` as its main (control) connection. Pass
+  // maps_memory=true if the client wants shared memory and its process has been identified.
   Entered enter(const wire::Hello& hello, PeerProcess process, bool maps_memory,
                 uint64_t connection, const std::string& from);
   std::shared_ptr<Peer> join(const Id& name);  // Returns the session with this id, or null.
   // Records that one of the peer's connections has closed. Returns true if that ends the session.
   bool lost(Peer& peer, uint64_t connection);
-  // Replaces the session's control connection. Returns false if the current control connection does
-  // not have the id `from`.
+  // Called when a client fails over from connection `from` to connection `to`. If `from` was the
+  // session's main (control) connection, `to` takes over that role and the result is true.
   bool move_control(Peer& peer, uint64_t from, uint64_t to);
   void died(Peer& peer);  // Ends the session of a client whose process has died.
   void end_all();
@@ -85,15 +87,15 @@ class Peers {
  private:
   void end(Peer& peer);
 
-  // Names tracks the namespaces and checksum part sizes that one tenant has used. Their number is
-  // limited, so that one tenant cannot fill the server's fixed-size tables.
+  // The server has fixed-size tables of namespaces and of part sizes (bytes per checksum). One
+  // tenant must not fill these tables, so this struct tracks the entries that a tenant has used.
   struct Names {
     std::set<std::string> digests;
     std::set<uint64_t> part_sizes;
-    Nanos since = 0;  // `since` is the start of the day-long period that `digests` covers.
+    Nanos since = 0;  // `since` is when the tenant's daily count of namespaces last restarted.
   };
-  // Records the client's namespace and checksum part size. Returns false instead if the tenant has
-  // already used too many different ones.
+  // A tenant may use only a limited number of namespaces and part sizes (bytes per checksum).
+  // Counts a new client against both limits, or returns false if it would exceed one.
   // REQUIRES: mutex_ is held.
   bool may_name(const wire::Hello& hello, const std::string& digest);
 

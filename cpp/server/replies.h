@@ -43,8 +43,8 @@ inline Outcome on_another_thread(std::function<Outcome()> work) {
 
 // ---- UCX (requests_ucx.cc) ----------------------------------------------------------------------
 std::shared_ptr<Reader> make_reader(std::shared_ptr<Exposure> node);
-// Returns true if the client reads slots directly, by shared memory or RDMA, and needs their
-// offsets.
+// Returns true if the client reads the node's memory directly, by shared memory or RDMA. Such a
+// client must be told where each block is stored.
 bool sees_slots(const RequestContext& context);
 Outcome serve_reach(const RequestContext& context, const wire::Reach& message,
                     const Arrival& arrival);
@@ -55,8 +55,8 @@ Outcome serve_pull(const RequestContext& context, wire::Pull message);
 Outcome serve_drain(const RequestContext& context, const wire::Drain& message);
 
 // ---- put (requests_put.cc) ----------------------------------------------------------------------
-// Returns the Sink that receives a write's payload, or a refusal. If `payload_bytes` is given, it
-// must equal the total size of the ranges to write.
+// Validates a Write request, and returns either the memory that will receive its data or an error
+// reply. If `payload_bytes` is given, it must equal the size of that memory.
 Outcome begin_write(const RequestContext& context, const wire::Write& message,
                     std::optional<uint64_t> payload_bytes);
 Outcome serve_reserve(const RequestContext& context, const wire::Reserve& message,
