@@ -96,8 +96,8 @@ Outcome lookup_until(const RequestContext& context, const wire::Lookup& message,
   const auto leases =
       context.store->lookup(message.keys, message.skip, message.run,
                             {.deadline = deadline, .ssd_bytes_max = message.ssd_bytes_max});
-  // In a cluster, prefix matches go to the master and the node never sees them. The node therefore
-  // updates its hit counters here, when the client looks the blocks up.
+  // A node normally counts cache hits when it answers a prefix match. In a cluster the master
+  // answers those, so the node counts the hits here, when the client leases the prefix.
   if (message.run && message.reader != 0) {
     BlockCounters& counters = context.store->node().blocks().table.counters();
     counters.requested.fetch_add(message.keys.size() - message.skip, std::memory_order_relaxed);
@@ -112,7 +112,7 @@ Outcome lookup(const RequestContext& context, wire::Lookup message, const Arriva
   if (message.skip > message.keys.size()) return refused("a Lookup skips more keys than it has");
   const Nanos until = later(arrival.now, std::max<Nanos>(0, message.wait_ns));
   const auto asked = std::span(message.keys).subspan(message.skip);
-  // If no block needs promotion from the SSD, the lookup cannot block and runs on this thread.
+  // A lookup that needs nothing from the SSD never waits, so run it on this thread.
   if (!context.store->any_demoted(asked, message.run))
     return lookup_until(context, message, arrival.now);
   return on_another_thread([context, message = std::move(message), until] {
@@ -134,9 +134,9 @@ void append_piece(std::span<const uint8_t> piece, std::vector<std::span<const ui
   }
 }
 
-// Builds a reply with the given byte range of each leased block. It covers room.size() blocks,
-// starting at index `first_item`. The `done` callback runs once the reply no longer needs the
-// blocks' memory.
+// Builds a reply that carries a byte range of each leased block, starting at block `first_item`.
+// `room` has the size of the client's buffer for each block. The `done` callback runs once the
+// reply no longer needs the blocks' memory.
 Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t first_item,
                 const std::vector<uint64_t>& room, ByteRange range, bool confirms,
                 std::function<void()> done) {
@@ -168,8 +168,7 @@ Reply blocks_of(const RequestContext& context, const LeaseBatch& leases, size_t 
   }
   if (message.any_too_small) payload.clear();
   Reply reply = reply_with(message);
-  // Send by copying if the pool uses reserved huge pages, because the kernel cannot send those
-  // without a copy.
+  // The kernel cannot do zero-copy sends from reserved huge pages, so such a pool uses plain sends.
   reply.lent = confirms && context.trusted && !segment.has_reserved_pages() && !payload.empty() &&
                bytes / payload.size() >= kLentPieceBytesMin;
   if (reply.lent) {
@@ -343,8 +342,8 @@ Outcome apply(const RequestContext& context, const wire::Apply& message, const A
   auto work = [context, message, operation, unpins, pins_in_quota, version = arrival.version] {
     Node& node = context.store->node();
     wire::Applied applied;
-    // While the node is restoring its persistent pins, an unpinned block may be pinned again. Warn
-    // the client of that, if its wire version (4 or later) supports the warning.
+    // A node that has just restarted may still be restoring its saved pins, which could undo an
+    // unpin request. Warn the client of that. Clients before wire version 4 get no warning.
     applied.lasts = !unpins || version < 4 || !node.is_restoring();
     applied.member_records = node.replication().member_records.load();
     const bool by_key =
@@ -502,8 +501,8 @@ class NodeService final : public Service {
  private:
   const RequestContext context_;
   HitStatsRequests hit_stats_;
-  // Each client gets its own file descriptor for a persistent pool. A restarted node checks the
-  // descriptor's file lock to find out whether the client still maps the pool.
+  // After a warm restart, the node must know which clients still map its shared memory. So each
+  // client gets its own descriptor of that memory, with a file lock that the node can test.
   Descriptor data_;
 };
 
@@ -562,8 +561,8 @@ Outcome serve(const RequestContext& context, const wire::FrameHeader& header,
   const auto type = static_cast<size_t>(header.type);
   if (type >= handlers.size() || !handlers[type])
     return refused("this message type is not a request to a node");
-  // Use LRU eviction for clients older than wire version 3. These clients cannot mark blocks for a
-  // prefill-to-decode handoff, so another policy might evict them before decode reads them.
+  // A client before wire version 3 cannot tell us that a decode engine is about to read its blocks.
+  // The adaptive policy might evict those new blocks too early, so use LRU for this client.
   if (header.version < 3) context.store->evict_by_lru(UINT16_MAX);
   return handlers[type](context, body, {now, header.payload_bytes, header.version});
 }

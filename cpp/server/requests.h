@@ -22,7 +22,8 @@ struct RequestContext {
   uint64_t leases_max = uint64_t{1} << 20;
   // `reader` reads the data of a put from the client's memory over UCX. It is null without UCX.
   std::shared_ptr<Reader> reader = nullptr;
-  // Only a trusted client, which has the cluster's token, gets zero-copy sends from the pool.
+  // `trusted` is false if the client authenticated with a tenant's token. The node never uses
+  // zero-copy sends for such a client.
   bool trusted = false;
 };
 

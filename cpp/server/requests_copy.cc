@@ -1,5 +1,5 @@
-// This file handles the requests for copies between nodes: another node's Pull, and an operator's
-// Drain.
+// This file handles two requests. Another node sends Pull to copy blocks from this node. An
+// operator sends Drain to have this node's blocks copied elsewhere before it stops.
 #include <algorithm>
 #include <utility>
 
@@ -9,7 +9,7 @@
 namespace kvstore {
 namespace {
 
-// A Lending protects the blocks of one Pull reply from eviction until the destination has them.
+// While another node copies blocks from this node, a Lending object protects them from eviction.
 struct Lending {
   explicit Lending(std::shared_ptr<LocalTransport> from)
       : store(std::move(from)), change(store->node()) {}

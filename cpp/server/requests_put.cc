@@ -137,7 +137,7 @@ void add_block(LocalTransport& store, GrantBatch& grants, size_t item, ByteRange
   for_each_piece(store.node().segment().data(), block.taken.extents, range.first,
                  range.end(block.length), grants.part_bytes,
                  [&](uint64_t part, std::span<uint8_t> memory, bool ends_part) {
-                   // The checksum stays unset until the whole part has arrived.
+                   // These bytes are about to be overwritten, so forget any earlier checksum.
                    block.parts[part].reset();
                    pieces->push_back({memory, &block.parts[part], ends_part});
                  });
@@ -230,8 +230,8 @@ Outcome once_reported(const RequestContext& context, wire::PutDone message) {
     message.visible = reports.done(round);
     if (!message.visible && monotonic_now() < until) return std::nullopt;
     if (!message.visible) message.visible = reports.give_up(round);
-    // Recompute the node's load for the reply, because eviction hints that arrived during the wait
-    // may have changed it.
+    // The reply tells the client how much spare space this node has. Compute that again, because
+    // the master may have changed which blocks to retain while the put was waiting.
     message.load = context.store->node().load(monotonic_now());
     return reply_with(message);
   };

@@ -13,8 +13,8 @@
 namespace kvstore {
 namespace {
 
-// At most this many clients may test their RDMA connection at once. Each test blocks a worker
-// thread, and puts and SSD reads need those threads too.
+// kProbesMax limits how many clients may test their RDMA connection at once. Each test blocks a
+// worker thread, and puts and SSD reads need those threads too.
 constexpr unsigned kProbesMax = 8;
 
 }  // namespace
@@ -118,8 +118,8 @@ Outcome serve_fetch(const RequestContext& context, const wire::Fetch& message) {
       cursor.advance(piece.memory.size());
       if (piece.ends_part) fetched.checksums.push_back(**piece.checksum);
     }
-    // Finish the write, but discard its usual reply. The client needs the checksums, so it gets the
-    // `fetched` message instead.
+    // full() ends the write and returns the reply for a TCP client, which we ignore. A UCX client
+    // needs a reply that includes the checksums.
     sink->full();
     return answer_with(fetched);
   });

@@ -62,7 +62,8 @@ class Server {
   Server& operator=(const Server&) = delete;
 
   const std::vector<Address>& addresses() const { return bound_; }
-  // Returns the counters of each network path. The list is empty unless there are several paths.
+  // Returns traffic counters for each address that the node advertises to its clients. The list is
+  // empty if there are fewer than two addresses.
   const std::deque<PathCounters>& paths() const { return parts_.paths; }
   const std::deque<PathCounters>& nics() const { return parts_.nics; }
   uint64_t epoch() const { return parts_.epoch; }

@@ -18,8 +18,8 @@ namespace kvstore {
 struct Reply {
   wire::Type type{};
   std::vector<uint8_t> body;
-  // wireN holds the fields added in wire version N. They are appended to the body if the connection
-  // has at least that version.
+  // `wire2` holds the encoded fields that protocol version 2 added to the message, and so on. A
+  // client receives only the fields that its version knows.
   std::vector<uint8_t> wire2;
   std::vector<uint8_t> wire3;
   std::vector<uint8_t> wire4, wire5;
@@ -31,18 +31,19 @@ struct Reply {
   }
   std::vector<std::span<const uint8_t>> payload;
   std::function<void()> sent;  // This callback runs once the payload has been sent or abandoned.
-  // This callback cleans up after a lost reply. A reply counts as lost if the client hangs up
-  // without sending another message, so set it only if the client must send one.
+  // This callback runs if the client disconnects without sending another message. The server then
+  // assumes that the reply was lost. Use it only for replies that the client must follow up, for
+  // example by releasing a lease.
   std::function<void()> unheard;
   // If set, the payload's memory stays in use until the client confirms receipt with a Ping or
   // disconnects. The `sent` callback is delayed until then.
   bool lent = false;
-  // If `file` is set, the payload is sent from it without a copy. `mapped` is the file's base
-  // address.
+  // For a zero-copy send, `file` is the descriptor of the file that contains the payload. `mapped`
+  // is the address at which this process has mapped that file.
   int file = -1;
   const uint8_t* mapped = nullptr;
   bool none = false;    // If set, nothing is sent, because the request has no reply.
-  bool closes = false;  // If set, the connection closes after this reply, as for a refusal.
+  bool closes = false;  // If set, the server closes the connection after sending this reply.
 };
 
 template <class Message>
@@ -64,7 +65,8 @@ struct Outcome;
 struct Sink {
   struct Piece {
     std::span<uint8_t> memory;
-    // The part's checksum is stored here once its last piece is filled.
+    // One checksum can cover several consecutive buffers, and `ends_part` marks the last of them.
+    // When that buffer is full, the result is written to `*checksum`.
     std::optional<uint32_t>* checksum;
     bool ends_part;
   };
@@ -78,10 +80,12 @@ class SinkCursor {
  public:
   explicit SinkCursor(Sink& sink) : sink_(sink) {}
   bool full() const { return piece_ == sink_.pieces.size(); }
-  // Returns the unfilled rest of the current piece. Further bytes go to sink.pieces[next_piece()].
+  // Returns the unfilled end of the current buffer, where the next received bytes belong.
   std::span<uint8_t> here() const { return sink_.pieces[piece_].memory.subspan(used_); }
   size_t next_piece() const { return piece_ + 1; }
-  void advance(uint64_t bytes);  // Accounts for received bytes, which may span several pieces.
+  // Checksums the bytes that were just received, and moves the cursor past them. They may span
+  // several buffers.
+  void advance(uint64_t bytes);
 
  private:
   Sink& sink_;
@@ -92,11 +96,12 @@ class SinkCursor {
 
 struct Outcome {
   std::optional<Reply> reply;
-  std::optional<Sink> sink;  // A sink is set if the payload must be received before the reply.
+  // If the request has a payload, `sink` says where to store it. The reply comes afterwards.
+  std::optional<Sink> sink;
   // If the reply is not ready yet, the connection polls this callback until it returns a reply.
   std::function<std::optional<Reply>()> again;
-  // If `slow` is true, the `again` callback may block, so it is run once on a worker thread instead
-  // of being polled.
+  // Set `slow` if producing the reply may block. A worker thread then calls again() once, and the
+  // event loop does not poll it.
   bool slow = false;
 };
 
@@ -112,7 +117,8 @@ class Service {
   // Releases the resources of the client's unfinished block transfers. Called when the session's
   // control connection is lost.
   virtual void lost() = 0;
-  // Ends the session and returns true, unless it holds resources that only the client can release.
+  // Ends the session if it is idle, and returns whether it did. A session is idle if it holds
+  // nothing that the client must release itself, such as a pin or an unfinished put.
   virtual bool end_if_idle() = 0;
   virtual void end() = 0;
 };

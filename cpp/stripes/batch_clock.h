@@ -1,8 +1,8 @@
 // BatchClock is a node's logical clock. It gives each request (a *batch* of blocks) an increasing
 // number, which serves as the last-access time of those blocks (Stamp in policy/policy.h).
 //
-// The clock normally ticks once per request. Clusters and the adaptive policy need real block ages,
-// so there it counts microseconds.
+// The clock counts microseconds if the node is in a cluster or uses the adaptive eviction policy.
+// Both need the real ages of blocks. Otherwise the clock just counts requests.
 // Threads: any. Callers supply the current time as `now`.
 #pragma once
 
@@ -29,7 +29,7 @@ class BatchClock {
   }
   // Advances the clock to at least `batch`. REQUIRES: no other thread uses the clock yet.
   void skip_to(uint64_t batch) { batch_.store(std::max(batch, current())); }
-  // Converts the time `now - age` to a batch number, which counts microseconds.
+  // Returns this clock's value, in microseconds, for the time `now - age`.
   static uint64_t at(Nanos now, Nanos age = 0) {
     const auto back = static_cast<uint64_t>(std::max<Nanos>(0, age) / kMicrosecond);
     return kBase + static_cast<uint64_t>(now / kMicrosecond) - std::min(back, kBase / 2);

@@ -1,7 +1,9 @@
-// NamespaceRegistry owns a node's namespaces. It also assigns a small id to each part size, which
-// is the number of bytes that one checksum covers. Nothing is ever unregistered, so pointers and
-// ids stay valid. A namespace's version only increases.
-// Threads: any. The registry's mutex may be taken while a stripe is locked.
+// NamespaceRegistry owns a node's namespaces. It also gives a small id to each checksum granularity
+// in use (bytes per checksum). Nothing is ever unregistered, so pointers and ids stay valid. A
+// namespace's version only increases.
+//
+// All methods are thread-safe. A caller may hold a block table lock when it takes the registry's
+// mutex.
 #pragma once
 
 #include <atomic>
@@ -17,8 +19,8 @@ namespace kvstore {
 class Tenant;
 class Tier;
 using NamespaceId = uint32_t;
-// A PartSizeId identifies how many bytes of a block each checksum covers. That size depends on the
-// number of ranks, so it can vary within a namespace.
+// A block is checksummed in fixed-size parts, and a PartSizeId is a small id for that size. Engines
+// with different numbers of ranks can use different sizes in the same namespace.
 using PartSizeId = uint16_t;
 inline constexpr unsigned kPartSizeBits = 10;
 inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);
@@ -26,7 +28,9 @@ inline constexpr uint32_t kNamespacesMax = 1U << (32 - kPartSizeBits);
 struct Namespace {
   NamespaceId id = 0;
   std::string digest;
-  uint64_t seed = 0;  // The seed is a hash of `digest` (values/causes.h).
+  // `seed` is a hash of the namespace's digest. It is mixed into block fingerprints
+  // (values/causes.h).
+  uint64_t seed = 0;
   std::atomic<uint32_t> version{1};
   mutable std::atomic<int64_t> blocks{0}, bytes{0}, pinned_bytes{0}, ssd_bytes{0};
   mutable std::atomic<uint64_t> read_bytes{0}, put_bytes{0}, dram_evictions{0}, ssd_evictions{0};
@@ -45,15 +49,16 @@ class NamespaceRegistry {
   const Namespace* with_seed(uint64_t seed) const;
   Namespace& at(NamespaceId id) const;
   std::vector<const Namespace*> all() const;  // Returns the namespaces in order of id.
-  // Returns all namespaces if any was created or cleared since the caller's last call, and none
-  // otherwise. `*seen` carries the change counter from one call to the next.
+  // Returns an empty list if no namespace was created or cleared since the last call. Otherwise
+  // returns all namespaces. The caller keeps the change counter `*seen` between calls.
   std::vector<const Namespace*> all_if_changed(uint64_t* seen) const;
   // Raises the namespace's version to `to`, or by one if `to` is zero. Returns the new version, or
   // 0 if the version was already at least `to`.
   uint32_t raise_version(Namespace& space, uint32_t to);
   // Sets the namespace's tenant and model. Only the first call has an effect.
   void bind(Namespace& space, Tenant& tenant, const std::string& model);
-  // Returns the id for this part size, or nullopt if the size is new and all ids are taken.
+  // Returns a small id for `part_bytes`, the number of bytes per checksum. Returns nullopt if the
+  // node has run out of ids.
   std::optional<PartSizeId> part_size(uint64_t part_bytes);
   uint64_t part_bytes(PartSizeId id) const {
     return part_bytes_[id].load(std::memory_order_relaxed);

@@ -1,11 +1,12 @@
 // The hash table of the blocks in DRAM is split by key into kStripes *stripes*, each with its own
 // mutex, entries and index.
 //
-// A stripe's mutex also guards its part of the SSD index and all other per-stripe data. Lookups
-// therefore never miss a block that is moving between DRAM and SSD. Per-stripe data is accessible
-// only through a LockedStripe.
-// Threads: any. A thread locks one stripe at a time, and may take the mutexes of the pool, the
-//   namespaces, the quotas and the tier while it holds that lock.
+// One mutex guards all the data of a stripe (a partition of the block table), including its SSD
+// index. Lookups therefore never miss a block that is moving between DRAM and SSD. Code reaches a
+// stripe's data through a LockedStripe.
+//
+// A thread may lock only one stripe of the block table at a time. While it holds that lock, it may
+// take the mutexes of the pool, the namespaces, the quotas and the SSD tier.
 #pragma once
 
 #include <algorithm>
@@ -46,7 +47,9 @@ struct Entry {
     uint32_t* many_parts;  // The entry owns this checksum array, which is used if num_parts > 1.
   };
   SlotId slot;
-  uint32_t layout;  // The high bits hold the NamespaceId, and the low bits the PartSizeId.
+  // The high bits of `layout` identify the block's namespace. The low bits identify how many bytes
+  // each checksum covers (PartSizeId).
+  uint32_t layout;
   uint32_t version;
   uint32_t num_leases;
   uint32_t num_parts;
@@ -57,7 +60,7 @@ struct Entry {
   static constexpr uint8_t kInUse = 1;  // The entry is allocated, not on the free list.
   // The block has left the index, and is freed when its last lease ends.
   static constexpr uint8_t kDoomed = 2;
-  // The block is off the eviction lists while it is leased or pinned.
+  // The evictor found the block leased or pinned. It stays off the eviction lists until released.
   static constexpr uint8_t kParked = 4;
   static constexpr uint8_t kKept = 8;  // The block has a persistent pin, which no session owns.
   static constexpr uint8_t kUsedAgain = 16;  // The block was accessed after its put.
@@ -140,14 +143,16 @@ class GrowingArray {
   uint32_t size() const { return arrays_.empty() ? 0 : arrays_.back()->size; }
   T operator[](uint32_t at) const { return word(at).load(std::memory_order_relaxed); }
   void set(uint32_t at, T value) { word(at).store(value, std::memory_order_release); }
-  // Calls use(words, size) on the current array, which stays valid even if a writer replaces it.
+  // Passes the array's data pointer and size to `use`, without locking. The pointer stays valid
+  // even if another thread grows the array.
   template <class Use>
   void peek(Use&& use) const {
     const Array* const array = current_.load(std::memory_order_acquire);
     if (array != nullptr) use(array->words, array->size);
   }
-  // Switches to a new array of `size` elements, and returns the old one. If `keep` is true, the
-  // contents are copied. REQUIRES: callers of grow() and set() hold the stripe's lock.
+  // Switches to a new buffer of `size` elements, and returns the old buffer. Set `keep` to copy the
+  // old elements over.
+  // REQUIRES: the stripe that owns this array is locked. The same applies to set().
   std::span<const std::atomic<T>> grow(Slabs& slabs, uint32_t size, T fill, bool keep) {
     const Array* const last = current_.load(std::memory_order_relaxed);
     std::span<const std::atomic<T>> old;
@@ -224,7 +229,7 @@ class alignas(64) Stripe {
  private:
   friend class Stripes;
   static_assert(sizeof(Entry) == 64, "one cache line an entry");
-  // Entries are allocated in chunks of this many, and never move.
+  // kChunk is the number of entries that are allocated together. Entries never move.
   static constexpr uint32_t kChunk = 256;
   static constexpr uint32_t kEmpty = UINT32_MAX;
   static uint32_t tag_of(uint64_t hash) { return static_cast<uint32_t>(hash >> 56) << kEntryBits; }
@@ -339,11 +344,9 @@ class Stripes {
     }
   }
 
-  // Looks up a block in DRAM without locking, since locking took half the time of a prefix match.
-  // Returns the entry, kNoEntry for a miss, or nullopt if the lookup raced with a writer:
-  //   1. The reader loads sequence_, which is 4, and starts to probe.
-  //   2. A writer sets it to 5, erases an entry and shifts its neighbours, and sets it to 6.
-  //   3. The reader now sees 6 and returns nullopt. Its caller retries under the lock.
+  // Looks up a block in DRAM without locking, because locking would take half the time of a prefix
+  // match. Returns the entry, or kNoEntry for a miss. Returns nullopt if a writer was changing the
+  // index. The caller must then retry under the lock.
   std::optional<EntryRef> peek(const BlockName& name) const {
     const Stripe& stripe = at(number_of(name.hash));
     const uint32_t version = name.space.version.load();
@@ -354,6 +357,7 @@ class Stripes {
       if (stripe.entry(id).is_named(name.key, name.space.id, version)) found = stripe.ref(id);
       return found != kNoEntry;
     });
+    // If the seqlock counter has changed, a writer may have moved entries during our search.
     if (stripe.sequence_.load(std::memory_order_relaxed) != before) return std::nullopt;
     return found;
   }

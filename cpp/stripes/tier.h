@@ -4,9 +4,9 @@
 // To demote a block, call admits() and reserve(), copy the data, and call commit() or abort(). To
 // promote a block, call find() and then read().
 //
-// Threads: any. Of the per-block methods, only read() may wait for a disk, because the others
-// usually run under a block table lock. A tier may call TierIndex only from its own thread, with no
-// locks held.
+// Any thread may call a Tier. Per-block methods usually run under a block table lock, so they must
+// not wait for a disk. The exception is read(). A tier may call TierIndex only from its own thread,
+// with no locks held.
 #pragma once
 
 #include <functional>
@@ -22,7 +22,9 @@ class TierIndex;
 
 // A TierRef locates a block in a tier. The same value is never reused for another block.
 struct TierRef {
-  uint64_t generation = 0;  // A block written later has an equal or higher generation.
+  // `generation` tells apart the blocks that occupy the same place at different times. It roughly
+  // follows the order in which blocks were written.
+  uint64_t generation = 0;
   uint64_t place = 0;
   bool operator==(const TierRef&) const = default;
 };
@@ -37,7 +39,8 @@ struct TierBlock {
 
 struct TierStatus {
   bool online = false;
-  // This counter increases whenever the tier may have caught up on its pending writes.
+  // `catch_ups` increases whenever the tier finishes a flush or an eviction. A caller that waits
+  // for space watches this counter to see whether the tier is making progress.
   uint64_t catch_ups = 0;
   Stamp next_victim = 0;  // Holds the last-access time of the block that the tier evicts next.
   bool admits_all = true;
@@ -54,9 +57,9 @@ class Tier {
  public:
   virtual ~Tier() = default;
   using Callback = std::function<void()>;
-  // Starts the tier's eviction thread. The tier calls `wake_evictor` when it may have caught up on
-  // writes, and `room_freed` after freeing space. A subclass must stop the thread in its
-  // destructor, because the thread calls virtual methods.
+  // Starts the tier's eviction thread. The tier calls `wake_evictor` when it may be ready for more
+  // blocks from DRAM. It calls `room_freed` after freeing space. A subclass must stop the thread in
+  // its destructor, because the thread calls virtual methods.
   virtual void start(TierIndex& index, Callback wake_evictor, Callback room_freed) = 0;
 
   // Returns whether the tier accepts the block. `reused` means it was accessed after its put.
@@ -74,19 +77,20 @@ class Tier {
   virtual void abort(TierRef ref) = 0;
 
   enum class Held : uint8_t { kNo, kOffline, kReadable };
-  // Returns whether the block at `ref` has this key and the namespace's current version, and
-  // whether its disk is online.
+  // Checks that the block at `ref` has this key and belongs to the namespace's current version.
+  // Returns kOffline if the block matches but its disk is offline.
   virtual Held holds(TierRef ref, const BlockKey& key, const Namespace& space) const = 0;
   virtual std::optional<TierBlock> find(TierRef ref, const Namespace* only = nullptr) const = 0;
-  // Works like find(), but may omit the record's checksums.
+  // Returns a block's metadata like find(), for callers that do not need the block's checksums.
   virtual std::optional<TierBlock> outline(TierRef ref, const Namespace* only) const {
     return find(ref, only);
   }
-  // Raises the block's last-access time and target replica count, and returns the old values.
+  // Updates the block's last-access time and target replica count, but never lowers either. Returns
+  // the old values.
   virtual RecordUse touch(TierRef ref, Stamp stamp, uint8_t replicas) = 0;
-  // follow() and classify() pass on the adaptive policy's eviction plan and its per-block hints. A
-  // tier may ignore both.
+  // Gives the tier the adaptive eviction policy's latest parameters. A tier may ignore them.
   virtual void follow(const PlanTerms&) {}
+  // Advises the tier to retain a block, or to evict it first. A tier may ignore the advice.
   virtual void classify(TierRef, EvictionClass) {}
   // Briefly protects a block from eviction, as if it had just been put.
   virtual void protect(TierRef) {}
@@ -94,13 +98,14 @@ class Tier {
   // Returns whether a block chosen for eviction should still be evicted. The answer may be no if
   // the block has been accessed since it was chosen.
   virtual bool evicts(TierRef) const { return true; }
-  // Erases a block and returns its length, or 0 if the block was not stored. Set the `persisted`
-  // flag to skip the journal entry, which evicted or invalidated blocks do not need.
+  // Erases a block and returns its length, or 0 if the block was not stored. The tier normally
+  // journals the erasure. That is unnecessary after an eviction or a namespace clear, so those
+  // callers set `persisted` to skip it.
   virtual int64_t erase(TierRef ref, bool persisted) = 0;
 
   // status() must not block, because the caller may hold the node's mutex.
   virtual TierStatus status() const = 0;
-  // Returns true if reserve() has no space until pending writes finish.
+  // Returns true if the tier has a write backlog, so that new blocks must wait.
   virtual bool behind() const = 0;
   // Returns how many more bytes the tier can store before it must evict.
   virtual uint64_t free_bytes() const = 0;
@@ -116,14 +121,16 @@ class Tier {
   virtual void begin_run() {}
   virtual void wait_run_durable(Nanos) {}
   virtual std::vector<DiskHistory> histories() const { return {}; }
-  // Saves the cluster's membership id on disk, so that histories() can return it after a restart.
+  // Saves on disk which cluster this node has joined. The argument is the id of that cluster's node
+  // list. histories() returns the id after a restart.
   virtual void remember_membership(uint64_t) {}
   enum class Change : uint8_t { kVersion, kTenant };
   virtual void persist(const Namespace&, Change) {}
   // Waits until all erasures so far would survive a restart. Returns false on timeout.
   virtual bool wait_durable(Nanos) { return true; }
-  // Brings the tier online, and restores its pins in the background. In a cluster, a tier starts
-  // offline so that it does not serve blocks that clients removed while the node was down.
+  // In a cluster, a tier starts offline, because clients may have removed some of its blocks while
+  // the node was down. release() brings the tier online. Pins that were saved on disk are then
+  // restored in the background.
   virtual void release() {}
   virtual bool held_back() const { return false; }
 };

@@ -1,6 +1,7 @@
 // This file defines the state of a put or lookup in progress. Nodes and clients both use it.
 //
-// Threads: on a node, the session that created a batch guards its mutable fields (node/session.h).
+// On a node, each GrantBatch or LeaseBatch belongs to one client session. That session's mutex
+// guards the batch's mutable fields (node/session.h).
 #pragma once
 
 #include <algorithm>
@@ -18,25 +19,30 @@ namespace kvstore {
 
 using KeySpan = std::span<const BlockKey>;
 
-// A put lists the keys of all the prompt's blocks, but sends no bytes for the first `skip` blocks.
+// A PutRequest describes the blocks to store. The first `skip` keys only identify the prompt's
+// earlier blocks, and the put carries no data for them.
 struct PutRequest {
   KeySpan keys;
   size_t skip = 0;
   std::span<const uint64_t> lengths;   // There is one block length for each of keys[skip..].
   std::span<const std::string> texts;  // `texts` is empty, or has the original string of each key.
   uint32_t version = 0;
-  bool chain = true;     // If set, the put stops at the first block that finds no space.
-  Id attempt{};          // The session chooses the attempt id if this field is zero.
+  bool chain = true;  // If set, the put stops at the first block that finds no space.
+  // `attempt` identifies this put in later requests, such as its commit. Leave it zero to get a
+  // random id.
+  Id attempt{};
   std::string node{};    // A cluster client tries the node at this address first.
-  uint8_t replicas = 1;  // The cluster should keep this many copies of each block.
-  // `omitted` is the number of leading keys left out of `keys`, because the node has cached them
-  // (node/registered_prefixes.h). It is always zero on a client.
+  uint8_t replicas = 1;  // `replicas` is the number of copies to keep of each block.
+  // A node remembers a long prompt's keys, so the client need not resend them with every put
+  // (node/registered_prefixes.h). `omitted` is the number of leading keys that the client did not
+  // send. Only the node sets this field.
   size_t omitted = 0;
-  // If set, this is the id under which the node has cached the prefix's keys. Zero means that the
-  // node holds none of the prefix.
+  // A node remembers the keys of a long prompt under an id. `after` is the id of the prefix that
+  // this put extends, and defaults to prefix_id(). Zero means that the node has none of the prefix.
   std::optional<uint64_t> after{};
-  // NodeClient calls this callback before sending any block data, and cancels the put if it returns
-  // false. Where possible, the call overlaps with the Reserve round trip.
+  // A client may start a put on the guess that its blocks are new. `confirm` checks the guess with
+  // the master, if possible while the node reserves space. If it returns false, the put is
+  // cancelled before any block data is sent.
   std::function<bool()> confirm{};
 
   bool is_confirmed() const { return !confirm || confirm(); }
@@ -55,25 +61,29 @@ struct GrantBatch {
     // A block is checksummed in fixed-size parts. Each entry is set once its part is written.
     SmallVector<std::optional<uint32_t>, 2> parts;
     std::string text;
-    Checksums written() const;  // Returns all checksums, or none if a part was not written.
+    // Returns the block's checksums, or an empty list if the block is not fully written.
+    Checksums written() const;
   };
   Id id;
   uint32_t version = 0;
   Nanos deadline = kNever;
-  // parent_held is true if the prompt's preceding block is stored, or if the put starts at the
-  // beginning of the prompt.
+  // If a put starts at block 5 of a prompt, `parent_held` says whether block 4 is stored. It is
+  // always true for a put that starts at block 0.
   bool parent_held = false;
   bool chain = true;
   uint64_t part_bytes = 0;
   uint8_t replicas = 1;
   std::vector<Status> statuses;
   std::vector<Item> items;
-  // These are the keys of the prefix that the put appends to. They are kept for the eviction
-  // policy, and for retries while the put waits for space.
+  // `skipped` holds the keys of the prompt's earlier blocks. A put that waits for space marks them
+  // as used on each retry, so that it does not evict its own prefix. The adaptive eviction policy
+  // also needs these keys.
   std::vector<BlockKey> skipped;
-  size_t skipped_depth = 0;  // skipped[0] is the block at this position in the prompt.
-  // put_at is the time of the put (from BatchClock). It decides whether a removal of the same key
-  // came before or after the put. The blocks' last-access times can be earlier.
+  // `skipped_depth` is the block index, within the prompt, of the first key in `skipped`.
+  size_t skipped_depth = 0;
+  // `put_at` is the time of the put (from BatchClock). The node uses it to tell whether a key was
+  // removed before or after this put. The blocks' last-access times would not do, because they can
+  // be backdated.
   uint64_t put_at = 0;
   uint32_t writing = 0;   // `writing` counts the writers that are filling the slots.
   bool given_up = false;  // If set, the put is aborted when its last writer finishes.
@@ -82,8 +92,8 @@ struct GrantBatch {
   uint64_t num_granted() const {
     return static_cast<uint64_t>(std::ranges::count(statuses, Status::kOk));
   }
-  // Returns how many blocks may be committed, given the status of the write. After a timeout, those
-  // are the leading blocks that were fully written.
+  // Returns how many leading blocks the put may commit. After a successful write, that is all of
+  // them. After a timeout, the count stops at the first incomplete block. Other errors give zero.
   size_t num_kept(Status written) const;
 };
 
@@ -94,9 +104,9 @@ struct Found {
   SlotId slot = kNoSlot;
   uint64_t generation = 0;
   uint64_t length = 0;
-  // Each checksum covers this many bytes; the block's last part may be shorter.
+  // `part_bytes` is the number of bytes that each checksum covers. The last one may cover fewer.
   uint64_t part_bytes = 0;
-  std::span<const uint32_t> parts;  // Each part of the block has one CRC32C.
+  std::span<const uint32_t> parts;  // `parts` holds the block's CRC32C checksums, in order.
   Extents extents;
   // Returns the block's memory ranges, given the address at which its segment is mapped.
   std::vector<std::span<uint8_t>> pieces(uint8_t* segment) const;
@@ -117,7 +127,8 @@ struct LeaseBatch {
   std::vector<uint32_t> deferred;
   uint64_t bytes = 0;
   uint32_t reading = 0;
-  // If set, the leased blocks must stay readable in the client's mapping even after the node dies.
+  // When a node dies, its local clients normally free its shared memory at once. A lease with
+  // `needs_pages` prevents that, so its blocks stay readable.
   bool needs_pages = false;
   bool release_asked = false;
   bool revoked = false;

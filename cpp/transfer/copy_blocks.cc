@@ -13,16 +13,17 @@
 namespace kvstore {
 namespace {
 
-// A thread copies about this many bytes of one block at a time.
+// A large block is split among the copy threads in chunks of about kUnitBytes.
 constexpr uint64_t kUnitBytes = uint64_t{1} << 20;
 constexpr uint64_t kBatchBytes = uint64_t{64} << 10;
-// The calling thread does smaller copies alone, because waking a worker costs more than it saves.
+// A copy smaller than kAloneBytes runs on the calling thread. Waking a worker would cost more time
+// than it saves.
 constexpr uint64_t kAloneBytes = uint64_t{512} << 10;
-// By default the kernel maps this many bytes on one read page fault (fault-around).
+// kAroundBytes is how much memory Linux maps by default on one read page fault ("fault-around").
 constexpr size_t kAroundBytes = size_t{64} << 10;
 
-// A strided read that is not aligned to checksum boundaries must read whole blocks to verify them.
-// It reads them into a scratch buffer of this size.
+// A checksum cannot verify just some of the bytes that it covers. To read such slices, read_range()
+// copies whole blocks into a scratch buffer of at least kScratchBytes.
 constexpr uint64_t kScratchBytes = uint64_t{4} << 20;
 
 // A Unit is one task for a copy thread: bytes [first, end) of a block. In a strided read, it covers
@@ -37,14 +38,15 @@ struct Unit {
   bool done = false;
 };
 
-// Splits a block's byte range into tasks for the copy threads, aligned to checksum boundaries.
-// Short strided pieces are batched into one task.
+// Splits a block's byte range into tasks of about kUnitBytes for the copy threads. The bytes that
+// one checksum covers always stay in the same task.
 void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_bytes,
                std::vector<Unit>* units) {
   const uint64_t ranges = range.num_ranges(length);
   if (ranges == 0) return;
   const uint64_t bytes = range.end(length) - range.first;
   const uint64_t step = std::max<uint64_t>(1, kUnitBytes / part_bytes) * part_bytes;
+  // A strided read may select many short slices of the block, so put several in each task.
   const uint64_t together = std::max<uint64_t>(1, step / std::max<uint64_t>(1, bytes));
   for (uint64_t k = 0; k < ranges; k += together) {
     const uint64_t first = range.nth(k).first;
@@ -57,8 +59,8 @@ void add_units(size_t item, ByteRange range, uint64_t length, uint64_t part_byte
 
 enum class Direction { kWrite, kRead };
 
-// Pre-faults memory before a write by reading it. Reading takes fewer page faults, because a read
-// fault also maps the surrounding pages (as writable), and a write fault does not.
+// Triggers the page faults for memory that is about to be written, by reading it. A write fault
+// maps only one page. A read fault also maps the nearby pages as writable, so fewer faults occur.
 void enter_by_reading(std::span<const uint8_t> memory) {
   for (size_t at = 0; at < memory.size(); at += kAroundBytes)
     static_cast<void>(*static_cast<const volatile uint8_t*>(&memory[at]));
@@ -73,7 +75,7 @@ void enter_by_reading(std::span<const uint8_t> memory) {
   }
 }
 
-// The Pieces class copies directly to or from the caller's memory, one contiguous piece at a time.
+// The Pieces class copies between the node's memory and the caller's, with no buffer in between.
 template <Direction direction>
 class Pieces {
  public:
@@ -95,9 +97,9 @@ class Pieces {
   MemoryCursor theirs_;
 };
 
-// The Gathered class copies finely fragmented memory through a small buffer that stays in the CPU
-// cache. Interleaved attention heads can then be read in address order, which is 1.4 times as fast
-// as copying them separately.
+// The caller's block may consist of many tiny fragments, for example if attention heads are
+// interleaved. This class copies such a block in address order, through a buffer that fits in the
+// CPU cache. That is 1.4 times as fast as copying one head at a time.
 template <Direction direction>
 class Gathered {
  public:
@@ -136,7 +138,7 @@ class Gathered {
   }
 
   MemoryCursor theirs_;
-  uint64_t left_;  // left_ counts the bytes that have not yet entered the buffer.
+  uint64_t left_;  // left_ is the number of bytes to copy after the chunk that is now in buffer_.
   size_t at_ = 0;
   size_t end_ = 0;
   alignas(64) std::array<uint8_t, size_t{32} << 10> buffer_;
@@ -166,8 +168,8 @@ void copy_unit(uint8_t* base, std::span<const Extent> extents, const BlockMemory
   }
 }
 
-// Checksums each block part in the unit, and passes the result to the `per_part` callback. For
-// speed, contiguous parts are checksummed three at a time.
+// Computes one checksum for every `part_bytes` bytes of the given range, and passes each to the
+// `per_part` callback. Where possible it computes three checksums at once, which is faster.
 template <class PerPart>
 void checksum_unit(uint8_t* base, std::span<const Extent> extents, const Unit& unit,
                    uint64_t part_bytes, PerPart&& per_part) {
@@ -266,7 +268,8 @@ Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, Grant
       ended.store(early);
       return;
     }
-    // A save stops here while loads are pending, which frees the copier's threads for them.
+    // Loads have priority over saves. If a load is pending, leave the copy threads to it. The loop
+    // below retries this batch later.
     if (limits.must_yield()) return;
     for (const Unit& unit : batch.subspan(1))
       __builtin_prefetch(segment + grants.items[unit.item].taken.extents.front().offset);
@@ -294,11 +297,12 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
   uint64_t bytes = 0;
   for (size_t i = 0; i < blocks.size(); ++i) {
     const std::optional<Found>& found = leases.items[first + i];
-    if (!found) continue;
+    if (!found) continue;  // A block without a lease is reported as a miss.
     outcome.statuses[i] = Status::kOk;
     outcome.bytes[i] = range.size(found->length);
     if (at + outcome.bytes[i] > blocks[i].bytes() && !outcome.too_small)
       outcome.too_small = {i, at + outcome.bytes[i]};
+    // Skip the blocks that the caller has already copied.
     if (i < done.size() && done[i]) continue;
     add_units(i, range, found->length, found->part_bytes, &units);
     bytes += outcome.bytes[i];
@@ -347,6 +351,8 @@ GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRang
   if (range.stride == 0 || gpu_of(blocks) != nullptr ||
       (strides && std::ranges::none_of(leases.items, cut)))
     return read(0, blocks, range);
+  // The callback cannot read or verify just the requested slices of a block. Read whole blocks into
+  // a scratch buffer, and copy the slices from there.
   GetOutcome outcome = GetOutcome::all(blocks.size(), Status::kMiss);
   outcome.too_small = find_too_small(leases, 0, blocks, range);
   if (outcome.too_small) return outcome;

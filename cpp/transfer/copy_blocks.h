@@ -10,19 +10,18 @@
 
 namespace kvstore {
 
-// Writes the given byte range of each block into its reserved slot, and records the checksums in
-// `grants`. The source bytes start at offset `at` of each block's memory. Returns kOk, kTimedOut or
-// kCancelled.
-// REQUIRES: the extents of the granted slots are known.
+// Copies a byte range of each block into its reserved slot, and stores the checksums in `grants`.
+// The data starts at offset `at` of each source buffer. Returns kOk, kTimedOut or kCancelled.
+// REQUIRES: `grants` includes the location of each slot in `segment`.
 Status write_blocks(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     const Memories& blocks, ByteRange range, const CallLimits& limits,
                     uint64_t at = 0);
 
-// Reads the given byte range of leased blocks [first, first + blocks.size()) and verifies the
-// checksums. A failed block's memory is zeroed, and a block without a lease gets kMiss. Blocks
-// marked in `done` are skipped.
-// REQUIRES: the range consists of whole checksummed parts.
-// REQUIRES: the leased slots are not reused during the read, or the caller detects that afterwards.
+// Copies a byte range of each leased block to the caller's buffers, and verifies the checksums. It
+// starts at leases.items[first]. If a block fails, its buffer is zeroed.
+//
+// A block is checksummed in fixed-size parts, and `range` must cover whole parts. The caller must
+// also keep the node from reusing the blocks' memory during the read, or detect the reuse later.
 GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& leases, size_t first,
                        const Memories& blocks, ByteRange range, const CallLimits& limits,
                        uint64_t at = 0, const std::vector<bool>& done = {});
@@ -31,17 +30,17 @@ GetOutcome read_blocks(uint8_t* segment, Copier& copier, const LeaseBatch& lease
 // the block indices.
 void checksum_slots(uint8_t* segment, Copier& copier, uint64_t part_bytes, GrantBatch& grants,
                     std::span<const size_t> some, ByteRange range);
-// Returns which of the given blocks fail their checksums. Whole blocks are checked if `range` is
-// not aligned to checksum boundaries.
+// Verifies a byte range of the given blocks, and returns the indices of the corrupt ones. If the
+// range includes only some of the bytes that a checksum covers, the whole block is verified.
 std::vector<size_t> find_corrupt(uint8_t* segment, Copier& copier,
                                  std::span<const std::optional<Found>> items,
                                  std::span<const size_t> some, ByteRange range);
 
-// read_range() reads a byte range of all leased blocks through the `read` callback. Set `strides`
-// if the callback supports checksum-aligned strided ranges. Unsupported ranges are handled by
-// reading whole blocks into scratch memory.
-// REQUIRES: for blocks on a GPU, `read` accepts any strided range.
+// A ReadLeased callback copies a byte range of leased blocks to the caller's buffers. If the
+// buffers are on a GPU, it must accept any strided range.
 using ReadLeased = std::function<GetOutcome(size_t first, const Memories& blocks, ByteRange)>;
+// Reads a byte range of every leased block through the `read` callback. The range may be strided,
+// for example 1 KiB out of every 4 KiB. Set `strides` if the callback supports such ranges.
 GetOutcome read_range(const LeaseBatch& leases, const Memories& blocks, ByteRange range,
                       bool strides, const ReadLeased& read);
 
