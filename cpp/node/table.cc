@@ -100,8 +100,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   entry.set_name(block.key, space.id << kPartSizeBits | block.part_size, block.version);
   entry.slot = block.slot;
   entry.num_leases = entry.num_pins = 0;
-  // Mark replicas from other nodes as reused, because a full SSD may admit only reused blocks.
-  // Otherwise a popular block could be refused there just because it changed nodes.
+  // A full SSD may accept only blocks that have been used more than once. A copy from another node
+  // counts as such a block. Otherwise the SSD could refuse a popular block just because it moved.
   entry.flags = in_tier || origin == Origin::kCopy || block.reused
                     ? Entry::kInUse | Entry::kUsedAgain
                     : Entry::kInUse;
@@ -117,8 +117,8 @@ uint32_t BlockTable::add_entry(const LockedStripe& stripe, const BlockName& name
   order_.insert(stripe, id, block.stamp, name.hash, in_tier.has_value());
   planned_.exempt(stripe, id, block.exemption);
   planned_.protect(stripe, id);
-  // The block is now in DRAM, so mark its redundant SSD copy evict-first. drop() removes the mark
-  // when the block leaves DRAM.
+  // The block is now in DRAM, so its SSD copy is redundant. Tell the SSD to evict that copy first.
+  // drop() undoes this when the block leaves DRAM.
   if (in_tier && planned_.on()) tier_index_.tier()->classify(*in_tier, EvictionClass::kEvictFirst);
   quotas_.add(stripe, id, space);
   return id;
@@ -333,8 +333,8 @@ bool BlockTable::keep(const BlockKey& key, const Namespace& space, bool kept, bo
   return true;
 }
 
-// The unpin's tombstone uses the inverted fingerprint as its key, so that it is not mistaken for a
-// removal of the block.
+// `tombstones_` remembers both removed and unpinned blocks. To tell them apart, an unpinned block
+// is stored under the bitwise NOT of its hash.
 bool BlockTable::unkeep(const BlockKey& key, const Namespace& space) {
   const BlockName name = stripes_.name(key, space);
   if (clock_.timed())
@@ -391,8 +391,8 @@ size_t BlockTable::remove_all(const Namespace& space) {
 uint32_t BlockTable::clear(Namespace& space, uint32_t to) {
   const uint32_t version = namespaces_.raise_version(space, to);
   if (version == 0) return space.version.load();
-  // Raising the namespace's version has already made its blocks invisible and its unfinished puts
-  // invalid. The code below only frees their memory.
+  // The namespace is now empty to readers, and its unfinished puts will fail. Its memory must still
+  // be freed. Do that here for a small namespace, and in the background for a large one.
   constexpr size_t kSweptAtOnceMax = size_t{1} << 17;
   auto work = static_cast<size_t>(space.blocks.load());
   if (space.ssd_bytes.load() > 0)
@@ -414,8 +414,8 @@ void BlockTable::sweep_cleared(const std::function<bool()>& stopped) {
   clears_swept_.store(clears);
 }
 
-// Frees the blocks of old namespace versions. DRAM is scanned before the SSD, so that a block
-// demoted during the scan is not missed.
+// Frees the blocks that clear() has invalidated. A block may move from DRAM to the SSD during the
+// scan, so DRAM is scanned first.
 void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
@@ -431,7 +431,7 @@ void BlockTable::sweep_stripe(uint32_t number, const Namespace* only) {
 void BlockTable::scan(uint32_t number, const Namespace* only, bool with_tier,
                       const std::function<void(const Scanned&)>& visit) const {
   with_tier = with_tier && tier_index_.status().online;
-  // Holds the fingerprints of the blocks visited in DRAM, so that their SSD copies are skipped.
+  // `seen` holds the hashes of the blocks visited in DRAM, so that their SSD copies are skipped.
   std::unordered_set<uint64_t> seen;
   stripes_.scan(number, [&](const LockedStripe& stripe, uint32_t id) {
     const Entry& entry = stripe->entry(id);
@@ -490,7 +490,9 @@ void BlockTable::drop(const LockedStripe& stripe, uint32_t id, Reason reason) {
 Cause BlockTable::cause_of(Reason reason, EvictionClass eviction_class) const {
   if (reason == Reason::kEvicted) {
     if (tier_index_.tier() == nullptr) return Cause::kEvictedDram;
-    // The eviction plan treats DRAM and SSD as one cache, so its victims count as SSD evictions.
+    // The block left DRAM without reaching the SSD, which normally means that the SSD refused it.
+    // But the adaptive policy evicts a block from both tiers at once, so report that case as an SSD
+    // eviction.
     const bool given_up =
         eviction_class == EvictionClass::kEvictFirst && planned_.is_active(clock_.current());
     return given_up ? Cause::kEvictedSsd : Cause::kRefusedSsd;

@@ -1,18 +1,21 @@
 // BlockTable is the authoritative record of the blocks that this node holds.
 //
-// A block goes through these steps:
-//   1. Blocks::reserve() allocates a slot for a new key. The slot belongs to a grant (session.h),
-//      and is invisible to readers.
-//   2. commit() makes the key visible atomically. Alternatively, abort() frees the slot.
-//   3. Between lease() and release(), the block's memory is not reused.
-//   4. drop() removes the key at once. The entry is *doomed* until its last lease ends, and then
-//      the slot is freed.
+// The life of a block in DRAM:
+//   1. Blocks::reserve() allocates a slot, which only the writer can use (session.h).
+//   2. commit() makes the block visible atomically, or abort() frees the slot.
+//   3. Readers call lease() and release().
+//   4. drop() hides the block at once. Its slot is freed when the last lease ends.
 //
-// Each step updates the eviction order, the quotas, the tier's index and the change log under the
-// same stripe lock. The table chooses no victims, has no thread and never waits.
+// The table is split by key into *stripes*, each with its own lock. A change to a block also
+// updates the eviction order, quotas, SSD index and change log under that lock.
+//
+// The table does not choose which blocks to evict. It has no thread and never waits.
 // Threads: any.
-// Invariants: a key has at most one committed entry; every block leaves through drop(); a slot is
-//   never freed while it is leased; lookups never return entries of a cleared version.
+// Invariants:
+//   - A key has at most one committed entry.
+//   - Every block leaves through drop().
+//   - A leased slot is never freed.
+//   - Lookups never return a block that clear() has invalidated.
 #pragma once
 
 #include "eviction/eviction_order.h"
@@ -39,20 +42,22 @@ struct Committing {
   uint64_t length = 0;
   Stamp stamp = 0;
   Checksums parts;
-  // If the client used a string as the key, holds that string. Otherwise it is empty.
+  // `text` is the client's original string key. It is empty for other kinds of key.
   std::string text;
   PartSizeId part_size = 0;
-  // For a block being promoted from the SSD, holds its location there. The commit fails if the SSD
-  // copy has been erased meanwhile.
+  // When a block is loaded from the SSD into DRAM, `from` is its location on the SSD. The commit
+  // fails if the SSD copy was erased during the load.
   std::optional<TierRef> from = std::nullopt;
-  uint8_t replicas = 1;  // The cluster should hold this many replicas of the block.
-  // For a replica from another node, holds the BatchClock time at which the copy was requested.
+  uint8_t replicas = 1;  // `replicas` is the number of nodes that should hold the block.
+  // `copied_at` is the time (BatchClock) at which this node asked another node for the block. It is
+  // zero for a block from any other source.
   uint64_t copied_at = 0;
-  // Holds the BatchClock time of the client's put, for comparison with recent removals of the key.
-  // A replica has zero here unless its key was recently removed and put again.
+  // `put_at` is the time (BatchClock) at which a client put the block. It shows whether the put
+  // came after a recent removal of the key. A copy from another node usually has zero here, because
+  // the sender remembers this time only for recently removed keys.
   uint64_t put_at = 0;
   bool hot = false;  // True for an extra replica of a hot block; such replicas have a space limit.
-  // In a warm restart, true if the previous process saw the block being reused.
+  // In a warm restart, `reused` is true if the block was used more than once before the restart.
   bool reused = false;
   Exemption exemption = Exemption::kNone;
 };
@@ -75,9 +80,11 @@ class BlockTable {
              TierIndex& tier_index, ChangeLog& log, PerStripe<Tombstones>& tombstones,
              UseLog& uses);
 
-  // Makes a written block visible. Any result but kOk frees the slot: kExists if another put came
-  // first, kStale after a clear, kMiss if a promoted or copied block was removed meanwhile, or
-  // kOutOfSpace.
+  // Makes a written block visible to readers. On failure, frees the slot and returns the reason:
+  //   - kExists: the node already holds the block.
+  //   - kStale: the namespace was cleared during the write.
+  //   - kMiss: the block was removed on its way from the SSD or another node.
+  //   - kOutOfSpace: the table could not grow.
   Status commit(Committing block, Origin origin);
   // Commits a block during a warm restart, and leases it if `lease` is not null. On failure the
   // caller still owns the slot.
@@ -88,8 +95,8 @@ class BlockTable {
   bool holds(const BlockKey& key, const Namespace& space) const {
     return tier_of(stripes_.name(key, space)) != TierKind::kNone;
   }
-  // Returns whether any of the blocks is on SSD but not in DRAM. If the `run` flag is set, the
-  // search stops at the first key that the node does not hold.
+  // Returns whether any of the blocks would have to be read from the SSD. Set `run` for a prefix
+  // lookup, which ignores all keys after the first miss.
   bool any_demoted(KeySpan keys, const Namespace& space, bool run) const;
   // Updates a block's last-access time, and returns whether the node holds the block. The `used`
   // flag says whether the access counts as a cache hit.
@@ -104,17 +111,17 @@ class BlockTable {
   void lease_again(EntryRef ref);  // REQUIRES: the entry is already leased.
   void release(EntryRef ref);
 
-  // Pins are reference-counted. Pass `*generation` on to unpin(), so that a late unpin cannot
-  // affect a newer block with the same key.
+  // Protects a block from eviction until a matching unpin(). The block may be removed and put again
+  // before then. Pass `*generation` to unpin(), so that it leaves the new block alone.
   bool pin(const BlockKey& key, const Namespace& space, uint64_t* generation = nullptr,
            uint64_t* bytes = nullptr);
   bool unpin(const BlockKey& key, const Namespace& space, uint64_t generation = 0);
-  // Sets or releases the block's persistent pin, which outlives all sessions. Returns false if the
-  // block is not in DRAM, the pin is refused, or there is no pin to release. Set `moved` for a pin
-  // carried over from another node or a restart.
+  // Sets or releases the block's persistent pin, which outlives the client's session. Returns false
+  // on failure, for example if the block is not in DRAM. `moved` means that the pin comes from
+  // another node or from before a restart. Such a pin may exceed the tenant's pin quota.
   bool keep(const BlockKey& key, const Namespace& space, bool kept, bool moved = false);
-  // Releases the persistent pin, and leaves a tombstone so that a replica already in flight does
-  // not bring the pin back (see unkept_since()).
+  // Releases the block's persistent pin. A pinned copy may still be on its way from another node,
+  // and must not bring the pin back. So this also records the time, for unkept_since() to check.
   bool unkeep(const BlockKey& key, const Namespace& space);
   bool unkept_since(const BlockKey& key, const Namespace& space, uint64_t batch);
   bool remove(const BlockKey& key, const Namespace& space, bool* was_kept = nullptr);
@@ -124,7 +131,8 @@ class BlockTable {
   // Returns the resulting version. A large namespace's memory is freed later, by sweep_cleared().
   uint32_t clear(Namespace& space, uint32_t to = 0);
   bool has_cleared() const { return clears_.load() != clears_swept_.load(); }
-  // Frees the blocks that clear() left behind. Only one thread at a time may call this.
+  // Frees the blocks of cleared namespaces that were too large for clear() to free at once. Only
+  // one thread at a time may call this.
   void sweep_cleared(const std::function<bool()>& stopped);
 
   struct Scanned {
@@ -136,16 +144,16 @@ class BlockTable {
     bool pinned, kept;
     const std::string& text;
   };
-  // Visits each readable block of a stripe once, releasing the lock periodically. The scan may miss
-  // a block that is put concurrently, or report an outdated tier.
+  // Calls `visit` once for each readable block in one stripe (1/64 of the table). Other threads can
+  // change the table during the scan. So the scan may miss a new block, or report an outdated tier.
   void scan(uint32_t number, const Namespace* only, bool with_tier,
             const std::function<void(const Scanned&)>& visit) const;
   bool wants_replicas() const { return uses_.is_wanted() || tier_index_.has_restored_replicas(); }
 
   // ---- for the evictor, the compactor, the replicas and the scrubber
-  // Points the entry of an unleased, unpinned block at a new slot, and returns the old slot for the
-  // caller to free. The new slot must have the same size class and already contain the block's
-  // data.
+  // Moves a block to the slot `to`, and returns the old slot for the caller to free. The caller
+  // must copy the data first.
+  // REQUIRES: both slots have the same size class, and the block has no lease or pin.
   SlotId move(const LockedStripe& stripe, uint32_t id, SlotId to);
   // Leases a block without updating its last-access time.
   void lease(const LockedStripe& stripe, uint32_t id);
@@ -166,7 +174,6 @@ class BlockTable {
 
  private:
   Status insert(Committing& block, Origin origin, EntryRef* leased = nullptr);
-  // insert() calls the next three functions in order.
   Status admit(const LockedStripe& stripe, const BlockName& name, Committing& block, Origin origin);
   uint32_t add_entry(const LockedStripe& stripe, const BlockName& name, Committing& block,
                      Origin origin);
@@ -196,7 +203,8 @@ class BlockTable {
   std::atomic<int64_t> busy_bytes_{0};
   std::atomic<uint64_t> num_leased_{0}, hot_bytes_{0};
   std::atomic<bool> evicting_{false};
-  // These count the background sweeps that clear() has requested, and those that have finished.
+  // `clears_` counts the clear() calls that left their blocks to be freed in the background.
+  // `clears_swept_` counts the calls whose blocks have since been freed.
   std::atomic<uint64_t> clears_{0}, clears_swept_{0};
   BlockCounters counters_;
 };

@@ -30,8 +30,8 @@ std::optional<TierBlock> TierIndex::use_demoted(const BlockName& name, Stamp sta
   return block;
 }
 
-// Rehashing is disabled during the scan by raising max_load_factor. The scan releases the lock
-// periodically, and a rehash would make it skip blocks.
+// Other threads can insert blocks while the scan pauses. An insert could rehash the map, and the
+// scan would then skip blocks. A huge max_load_factor prevents that until the scan ends.
 void TierIndex::scan(uint32_t number, const Namespace* only, const Visit& visit) {
   constexpr size_t kStep = 256;
   constexpr float kNeverFull = 1 << 20;

@@ -1,6 +1,7 @@
-// TierIndex maps keys to their locations in the SSD tier, and keeps the usage counters and the
-// change log consistent with that tier. A block may be in both tiers; it is *demoted* if it is
-// readable on SSD and not in DRAM. Without a tier the index is empty.
+// TierIndex maps each key to its block's location on the SSD. As blocks come and go there, it also
+// updates the usage counters and the change log. The index is empty on a node without an SSD.
+//
+// A block may be in DRAM and on the SSD at once. A *demoted* block is readable only from the SSD.
 // Threads: any.
 #pragma once
 
@@ -22,18 +23,20 @@ class TierIndex {
   std::optional<TierRef> find(const LockedStripe& stripe, const BlockName& name,
                               Tier::Held least = Tier::Held::kReadable) const;
   std::optional<TierBlock> find_demoted(const BlockName& name) const;
-  // Works like find_demoted(), but also updates the block's access time, so that the SSD does not
-  // evict the block before the caller reads it.
+  // Finds a block that is only on the SSD. Marks it as recently used, so that it is not evicted
+  // before the caller reads it.
   std::optional<TierBlock> use_demoted(const BlockName& name, Stamp stamp);
+  // A Visit callback may erase the block that it receives. The block's checksums may be omitted.
   using Visit = std::function<void(const LockedStripe&, const TierBlock&)>;
-  // Visits a stripe's SSD blocks, including those also in DRAM or on an offline disk, and releases
-  // the lock periodically. The records may lack checksums. The visitor may erase the current block.
+  // Calls `visit` for each SSD block in one stripe (1/64 of the index). This includes blocks that
+  // are also in DRAM, and blocks on offline disks. The scan releases its lock periodically.
   void scan(uint32_t number, const Namespace* only, const Visit& visit);
-  // Calls Tier::touch() for the block. Returns nullopt if it has no readable SSD copy.
+  // Raises an SSD block's last-access time and target replica count, and returns the old values.
+  // Returns nullopt if the SSD has no readable copy.
   std::optional<RecordUse> touch(const LockedStripe& stripe, const BlockName& name, Stamp stamp,
                                  uint8_t replicas);
-  // Commits a block that was written to the SSD. Replaces any older copy that is on an offline disk
-  // or belongs to an old namespace version.
+  // Adds a newly written SSD block to the index. The key may still have an unreadable copy, on an
+  // offline disk or from before a clear(). That copy is erased.
   void commit(const LockedStripe& stripe, const BlockName& name, TierRef ref, BlockRecord record);
   // Erases the block's SSD copy, even on an offline disk. Returns whether there was one.
   bool erase(const LockedStripe& stripe, const BlockName& name);
@@ -50,8 +53,8 @@ class TierIndex {
   }
   // Returns the digests of the namespaces whose tenants are over their SSD quota.
   std::set<const std::string*> over_quota() const;
-  // Erases a block that the SSD tier is evicting or has found corrupt. Returns false if the block
-  // is already gone, or if its eviction was cancelled because it has just been accessed.
+  // Erases an evicted or corrupt block from the SSD, and returns whether it did. The block may
+  // already be gone, or a recent access may have cancelled its eviction.
   bool lose(const TierBlock& block, bool evicted);
   // Indexes a block found on disk at startup. Returns false if the block is already indexed or
   // belongs to an old namespace version. `space` must be the record's namespace.
@@ -65,7 +68,7 @@ class TierIndex {
   const Stripes& stripes_;
   const NamespaceRegistry& namespaces_;
   ChangeLog& log_;
-  // The map's key is BlockName::fingerprint().
+  // `refs_` maps a block's hash (BlockName::fingerprint()) to its location on the SSD.
   PerStripe<std::unordered_map<uint64_t, TierRef>> refs_;
   PerStripe<unsigned> num_scans_;
   std::atomic<bool> restored_replicas_{false};

@@ -1,9 +1,9 @@
-// TimedPins holds the pins that expire at a deadline. They outlive the session that set them, and
-// count against the tenant's quota like any pin. Each owner has at most one per block.
+// TimedPins holds the pins that protect a block from eviction until a deadline. They outlive the
+// client's session, and count against the tenant's quota. An owner can have one such pin per block.
 //
-// A *soft* pin, as in Mooncake, is released early if a put or a hard pin needs the space. A
-// namespace's soft pins may cover at most a quarter of the pool.
-// Threads: any. mutex_ is taken before any stripe's lock. The class reads no clock.
+// A *soft* pin is best-effort, as in Mooncake. It is released early if a put or an ordinary pin
+// needs the space. A namespace's soft pins may cover at most a quarter of the pool.
+// Threads: any. Take mutex_ before any block table lock. The class reads no clock.
 #pragma once
 
 #include <map>

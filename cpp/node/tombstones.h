@@ -1,10 +1,11 @@
-// Tombstones remembers a stripe's recently removed blocks, so that a replica in flight cannot undo
-// a removal:
+// Tombstones remembers recently removed blocks, so that replication cannot bring them back:
 //   1. Node B starts to copy a block from node A.
 //   2. A client removes the block from both nodes, and B records a tombstone.
-//   3. The copy arrives, and admit() refuses it, unless it comes from a put after the removal.
-// All times are BatchClock times (stripes/batch_clock.h).
-// Threads: the stripe's lock guards each object.
+//   3. The copy arrives, and admit() refuses it.
+//
+// A client may put a removed key again. Copies of that newer block are accepted.
+// All times come from BatchClock (stripes/batch_clock.h).
+// Threads: each stripe (1/64 of the block table) has one Tombstones object, guarded by its lock.
 #pragma once
 
 #include <unordered_map>
@@ -30,13 +31,13 @@ class Tombstones {
       all_until_ = young_until_;
     }
   }
-  // Returns true while all incoming replicas are refused, because there were too many removals to
-  // track individually.
+  // Returns true if too many blocks were removed recently to remember each one. Any incoming
+  // replica could then be a removed block, so all are refused.
   bool covers_all(uint64_t now) const { return now < all_until_; }
-  // Returns false for a replica that would bring back a removed block. `put_at` is the time of the
-  // original put. `copied_at` is the time of the copy request, or zero if the block comes from a
-  // client. Also records the put's time for put_again().
+  // Returns whether the node may store an incoming block, which a client put at time `put_at`. A
+  // copy from another node is refused if the key was removed after that time.
   bool admit(uint64_t fingerprint, uint64_t put_at, uint64_t copied_at) {
+    // `copied_at` is when this node asked another node for the block, or zero for a client's put.
     const bool copied = copied_at != 0;
     if (copied && covers_all(copied_at)) return false;
     Times* const times = find(fingerprint, copied ? copied_at : put_at);

@@ -75,8 +75,8 @@ void LocalTransport::reserve_more(GrantBatch& grants, bool chain, const CallLimi
   Interrupt::block([&] {
     RoomWait room(*node_);
     while (true) {
-      // Call attempt() before checking for cancellation. In the other order, the wakeup from a
-      // cancel could be lost.
+      // sleep() notices only the wakeups that come after attempt(). So call attempt() before
+      // checking for cancellation, or this thread could sleep through a cancel.
       room.attempt();
       if (limits.stopped() || try_more(grants, chain, room.overdue(limits.deadline)) ||
           room.useless(grants.num_granted()) || limits.passed())
@@ -104,8 +104,8 @@ Status LocalTransport::write(GrantBatch& grants, const Memories& blocks, ByteRan
 
 PutOutcome LocalTransport::commit(GrantBatch& grants, size_t end, Status otherwise) {
   const RoomChange change(*node_);
-  // Advance the clock, so that the new blocks' brief protection from eviction starts at the commit
-  // rather than at the start of the write.
+  // The adaptive policy protects new blocks from eviction for a few seconds. Advance the clock so
+  // that those seconds count from now, and not from the start of the write.
   if (node_->policy() == PolicyKind::kAdaptive) node_->blocks().clock.next(monotonic_now());
   PutOutcome outcome;
   if (auto results = session_->commit(grants.id, end, otherwise)) {
@@ -170,7 +170,7 @@ GetOutcome LocalTransport::get_step(KeySpan keys, const Memories& blocks, ByteRa
   std::vector<std::pair<size_t, EntryRef>> copied;
   const auto on_read = [&](size_t item, const Found& block) {
     if (range.stride != 0 || block.length > blocks[item].bytes() || gpu_of(blocks) != nullptr)
-      return;  // Strided ranges, oversized blocks and GPU targets are left to read().
+      return;  // This callback does only plain CPU copies. read() handles the other cases later.
     MemoryCursor target(blocks[item], 0);
     for (const auto piece : block.pieces(node_->segment().data()))
       target.scatter(piece.data(), piece.size());
@@ -259,8 +259,8 @@ wire::Explained LocalTransport::explain(KeySpan keys, uint16_t ranks) {
   return why;
 }
 
-// Collects the pending changes before looking up `keys`, so that any change after the lookup is
-// reported by the next call.
+// Returns the keys that changed since the last call, and the current tier of each of `keys`. The
+// changes are collected first, so that the next call reports anything newer than the lookup.
 wire::Watched LocalTransport::watch(KeySpan keys) {
   Blocks& blocks = node_->blocks();
   const std::lock_guard lock(watch_mutex_);
@@ -270,8 +270,8 @@ wire::Watched LocalTransport::watch(KeySpan keys) {
                         ++num_watches_};
   for (size_t i = 0; i < keys.size(); ++i) {
     const BlockName name = blocks.stripes.name(keys[i], session_->space());
-    // Changes are logged under the stripe's lock. Taking that lock here ensures that a concurrent
-    // change is either seen by this lookup or logged for the next call.
+    // Another thread may be adding or dropping this block. find() takes the same lock as that
+    // thread, so the change shows up either in this lookup or in the next watch() call.
     const auto [stripe, id] = blocks.stripes.find(name);
     const bool demoted = id == kNotHere && blocks.tier_index.find(stripe, name);
     const TierKind tier = id != kNotHere ? TierKind::kMemory : TierKind::kNone;
@@ -379,11 +379,12 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   const RoomChange change(*node_);
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();
-  // Touches need the current time as an access time. Removals and unpins need it for tombstones.
+  // kTouch, kRemove and kUnkeep record when they happened, so they need the current time.
   const bool dated = operation <= KeyOperation::kTouch || operation == KeyOperation::kUnkeep;
   const uint64_t batch = dated ? blocks.clock.next(monotonic_now()) : 0;
   const bool promotes = operation == KeyOperation::kPin || operation == KeyOperation::kKeep ||
                         operation == KeyOperation::kPrefetch;
+  // Loading from the SSD gets at least the node's default timeout, even if `ssd_wait` is shorter.
   const CallLimits limits{later(monotonic_now(), std::max(ssd_wait, node_->ssd_wait()))};
   const auto promoted =
       node_->promoter().promote(promotes ? keys : keys.first(0), space, false, limits);
@@ -432,8 +433,8 @@ size_t LocalTransport::apply(KeyOperation operation, KeySpan keys, Nanos ssd_wai
   return held;
 }
 
-// Pins a block. If a hard pin fails because of the tenant's pin limit, releases the namespace's
-// soft (best-effort) pins and tries again.
+// Pins a block. Soft (best-effort) pins may have used up the tenant's pin limit. So if an ordinary
+// pin fails, this releases the namespace's soft pins and tries again.
 bool LocalTransport::pin(const BlockKey& key, bool keep, PinLimit limit) {
   Blocks& blocks = node_->blocks();
   const Namespace& space = session_->space();

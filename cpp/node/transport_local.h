@@ -30,7 +30,7 @@ class LocalTransport final : public Transport {
   std::string reason() const override { return {}; }
   std::vector<PathReport> paths() override { return {}; }
   bool local() const override { return true; }
-  // Calls are quick only without an SSD tier, since they may otherwise wait for a disk.
+  // Returns true if metadata calls never block. On a node with an SSD, they may wait for the disk.
   bool quick() const override { return node_->tier() == nullptr; }
   uint32_t version() override { return session_->space().version.load(); }
   uint64_t pool_bytes() override { return node_->segment().bytes(); }
@@ -50,8 +50,8 @@ class LocalTransport final : public Transport {
   void reserve_more(GrantBatch& grants, bool chain, const CallLimits& limits) override;
   Status write(GrantBatch& grants, const Memories& blocks, ByteRange range,
                const CallLimits& limits) override;
-  // Tries once, without waiting, to reserve the put's missing slots. Returns true if none is
-  // missing afterwards.
+  // A put may get slots for only some of its blocks at first. This tries once to reserve the rest,
+  // without waiting. Returns true if the put needs no more slots.
   bool try_more(GrantBatch& grants, bool chain, bool unwritten);
   PutOutcome commit(GrantBatch& grants, size_t end, Status otherwise) override;
   PutOutcome write_and_commit(GrantBatch& grants, const Memories& blocks,
@@ -73,9 +73,11 @@ class LocalTransport final : public Transport {
   wire::Watched watch(KeySpan keys) override;
   std::vector<bool> exists(KeySpan keys) override;
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run) override;
-  // Leases the blocks. Those on SSD are first loaded into DRAM, as far as the deadline allows.
+  // Loads the requested SSD blocks into DRAM, stopping at the deadline. Then leases the requested
+  // blocks that are in DRAM.
   std::shared_ptr<LeaseBatch> lookup(KeySpan keys, size_t skip, bool run, const CallLimits& limits);
-  // Leases every stored block and starts a read. The caller must call end_read(), then release().
+  // Leases the blocks like lookup(), and also marks them as being read. The caller must call
+  // end_read(), then release().
   std::shared_ptr<LeaseBatch> lookup_to_read(KeySpan keys, const CallLimits& limits,
                                              const Promoter::OnRead& on_read = {});
   // Returns whether a lookup of these keys would have to wait for the SSD.
@@ -94,9 +96,9 @@ class LocalTransport final : public Transport {
   std::shared_ptr<LeaseBatch> redeem(const Id& ticket) override;
 
   size_t apply(KeyOperation operation, KeySpan keys) override { return apply(operation, keys, 0); }
-  // Applies the operation to each key, and returns the number of successes. `ssd_wait` is the
-  // timeout for the SSD, or 0 for the node's default. `results` receives each key's outcome,
-  // encoded as in the wire::Applied reply.
+  // Applies an operation, such as remove or pin, to each key. Returns the number of successes, and
+  // appends each key's wire::Applied flags to `results`. `ssd_wait` is the requested SSD timeout,
+  // or 0 for the default.
   size_t apply(KeyOperation operation, KeySpan keys, Nanos ssd_wait,
                std::vector<uint8_t>* results = nullptr, PinLimit limit = {});
   size_t pin_for(KeySpan keys, PinLimit limit) override {
@@ -108,8 +110,8 @@ class LocalTransport final : public Transport {
     throw_not_a_cluster();
   }
   uint32_t clear(uint32_t to) override;
-  // Raises the namespace's upsert counter (values/upsert_counter.h) to `to`, or by one if `to` is
-  // 0.
+  // Raises the namespace's upsert counter to `to`, or by one if `to` is 0. A node that was
+  // unreachable uses this counter to detect that it missed overwrites (values/upsert_counter.h).
   uint32_t raise_upsert_counter(uint32_t to);
   std::vector<Listed> list() override;
   UsageReport usage() override;
@@ -133,7 +135,7 @@ class LocalTransport final : public Transport {
 
  private:
   Matched match_first_group(const wire::MatchGroups& question, KeySpan keys);
-  // Skips the blocks marked in `done`, which were already copied to the caller's memory.
+  // Copies leased blocks to the caller's memory. `done` marks the blocks that are already there.
   GetOutcome read(LeaseBatch& leases, size_t first, const Memories& blocks, ByteRange range,
                   const CallLimits& limits, const std::vector<bool>& done);
   GetOutcome get_whole(KeySpan keys, const Memories& blocks, ByteRange range,

@@ -39,7 +39,8 @@ class UseLog {
   void add_use(const Use& use) { add(&used_, use); }
   void add_put(const Use& use) { add(&put_, use); }
 
-  // Moves the entries that are ready into a report, and starts a new logging period if one is due.
+  // Moves logged accesses and puts into `delta`, the next report to the master. Very recent puts
+  // stay in the log, because the client may still be writing the other replicas.
   void take(Nanos eviction_age, Nanos now, wire::CopyDelta* delta) {
     if (!is_on()) return;
     const Nanos period = std::min(eviction_age / kPeriodsInAge, timing.copies.use_period_max);
@@ -62,7 +63,7 @@ class UseLog {
 
  private:
   static constexpr Nanos kPeriodsInAge = 8;
-  // This limit applies to the queued puts and the queued accesses separately.
+  // kWaitingMax is the maximum length of each of the two queues, `used_` and `put_`.
   static constexpr size_t kWaitingMax = size_t{1} << 18;
   void add(std::deque<Use>* uses, const Use& use) {
     turn_on();

@@ -7,8 +7,8 @@
 namespace kvstore {
 namespace {
 
-// The mutex is released after this many blocks per thread, so that a restore does not hold up
-// clients' removals for long.
+// Each thread restores about this many blocks per batch. The mutex is released between batches, so
+// that clients' remove requests do not wait for the whole restore.
 constexpr size_t kSettledAtOnce = 1024;
 
 }  // namespace
@@ -108,7 +108,6 @@ bool WarmRestart::commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_
                                     lease);
 }
 
-// Each stripe of the hash table is restored by a single thread, which preserves its LRU order.
 bool WarmRestart::deal(std::span<Lane> lanes) {
   for (Lane& lane : lanes) lane.clear();
   const size_t end = std::min(slots_.size(), num_settled_ + kSettledAtOnce * lanes.size());
@@ -117,6 +116,8 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
     const Manifest::Cursor at = *next_block_;
     next_block_->next(&block);
     if (slots_[num_settled_] == kNoSlot) continue;
+    // Each stripe (1/64 of the block table) has its own LRU order. Give all its blocks to the same
+    // thread, so that they are inserted oldest first.
     const uint32_t stripe = Stripes::number_of(blocks_.stripes.hash(block.key));
     lanes[stripe % lanes.size()].emplace_back(at, slots_[num_settled_]);
   }
@@ -125,7 +126,7 @@ bool WarmRestart::deal(std::span<Lane> lanes) {
 
 void WarmRestart::settle_lane(const Lane& lane, bool commits) {
   ManifestBlock block;
-  // Cache the last PartSizeId, because looking one up takes a lock.
+  // part_size() takes a lock, so reuse its result while consecutive blocks have equal `part_bytes`.
   uint64_t part_bytes = 0;
   std::optional<PartSizeId> part_size;
   for (auto [cursor, slot] : lane) {
@@ -208,8 +209,9 @@ std::pair<uint64_t, uint64_t> WarmRestart::grants_and_leases() const {
 Descriptor WarmRestart::write_manifest(ManifestHead head,
                                        std::span<const std::shared_ptr<Session>> sessions,
                                        std::string* error) {
-  // Finish any pending restore, so that its blocks are included in the new manifest. This is safe
-  // without a master's approval, because the next process asks for approval before serving them.
+  // Blocks from the previous restart may still be waiting for a master to confirm that they are
+  // valid. Restore them now, so that the next process inherits them too. This is safe, because the
+  // next process asks a master before serving them.
   commit();
   const std::lock_guard lock(mutex_);
   std::unordered_map<SlotId, Hold> holds = holds_;

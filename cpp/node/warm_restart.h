@@ -1,13 +1,15 @@
-// WarmRestart takes over the DRAM blocks of the node's previous process, and describes the pool for
-// the next one (docs/restarts.md).
+// WarmRestart lets a node keep its DRAM blocks across a restart (docs/restarts.md). The old process
+// writes a *manifest*, which lists the blocks and their places in the memory pool.
 //
-//   1. take_slots() allocates the slots that the manifest lists.
-//   2. The node starts serving without those blocks, and records removals with note_removal().
-//   3. commit() adds the blocks that were not removed to the table, or drop() discards them all.
-//   4. free_holds() is called periodically until no hold is left.
+// After a restart, the new process restores the old blocks in three steps:
+//   1. take_slots() reserves their memory.
+//   2. The node starts serving without them. note_removal() records the keys that clients remove.
+//   3. commit() makes the remaining blocks readable, or drop() discards them all.
 //
-// A *hold* is a slot that a client of an earlier process may still read or write. It is not reused
-// until the file locks of all such clients are gone.
+// Clients of the old process may still read or write some slots through shared memory. Such a slot
+// is called a *hold*, and must not be reused yet. Each client keeps a file lock while it maps the
+// pool. free_holds() runs periodically, and frees a slot once its clients' locks are gone.
+//
 // Threads: any. The class has no thread of its own, but uses the Copier's threads to fill the
 //   table.
 #pragma once
@@ -23,30 +25,33 @@ class WarmRestart {
   WarmRestart(Segment& segment, Pool& pool, Blocks& blocks, Copier& copier)
       : segment_(segment), pool_(pool), blocks_(blocks), copier_(copier) {}
 
-  // Returns the manifest if its pool is compatible with `options`. Otherwise returns null and sets
-  // `*why`.
+  // Checks that this node can reuse the previous process's memory pool, and returns the list of
+  // blocks in it. On failure, returns null and puts the reason in `*why`.
   static std::unique_ptr<Manifest> claim(const Descriptor& data, const Descriptor& manifest,
                                          const NodeOptions& options, std::string* why);
   void take_slots(std::unique_ptr<Manifest> manifest);  // REQUIRES: nobody uses the pool yet.
   // Call this after the SSD's journals are restored, and before any client connects.
   void restore_namespaces();
   bool pending() const { return pending_.load(); }
-  // Keeps a block from being restored. Call this before removing the block from the table. Returns
-  // true if this cancels the restore of a block with a persistent pin.
+  // A client may remove a block that is still waiting to be restored. Call this before
+  // BlockTable::remove(), so that the block does not come back. Returns true if the waiting block
+  // had a persistent pin.
   bool note_removal(const BlockKey& key, const Namespace& space);
-  // Keeps all of a namespace's blocks from being restored; call it before removing them.
+  // Prevents a namespace's blocks from being restored. Call this before BlockTable::remove_all().
   void note_removal_of_all(const Namespace& space);
-  // commit() restores the manifest's blocks, and drop() discards them. Both clear pending(), and
-  // return the number of blocks in the manifest.
+  // commit() restores the previous process's blocks, and drop() discards them. Both end the warm
+  // restart, and return the number of blocks that the previous process left.
   uint64_t commit() { return settle(true); }
   uint64_t drop() { return settle(false); }
-  // Frees the slots whose old clients have unmapped the pool. Returns whether any are still held.
+  // Clients from before the restart may still access some slots through shared memory. This frees
+  // each such slot once its clients have unmapped the pool. Returns true if any slots remain.
   bool free_holds();
   uint64_t held_bytes() const;
   // Returns how many uncommitted slots and how many leases this object holds, for Node::audit().
   std::pair<uint64_t, uint64_t> grants_and_leases() const;
 
-  // Writes a manifest of all blocks in DRAM, and of the slots that clients may still access.
+  // Writes the list of DRAM blocks that the next process will restore. Also lists the slots that
+  // clients may still access.
   // REQUIRES: no other thread uses the node.
   Descriptor write_manifest(ManifestHead head, std::span<const std::shared_ptr<Session>> sessions,
                             std::string* error);
@@ -55,15 +60,15 @@ class WarmRestart {
   struct Hold {
     uint64_t length = 0;
     std::vector<uint64_t> locks;
-    // This lease keeps the slot from being reused. It is kNoEntry if the slot has no committed
-    // block.
+    // A client from before the restart may still be reading the block in this slot. `lease` keeps
+    // the slot from being reused. It is kNoEntry if no block was restored here.
     EntryRef lease = kNoEntry;
   };
   uint64_t settle(bool commits);
-  // Lists the manifest's blocks that one thread restores or discards, oldest first.
+  // A Lane is one thread's list of blocks to restore or discard, oldest first.
   using Lane = std::vector<std::pair<Manifest::Cursor, SlotId>>;
   // Distributes the next batch of blocks among the threads. Returns false if no blocks were left.
-  // REQUIRES: settle() holds mutex_ while this function and the next two run.
+  // REQUIRES: settle() holds mutex_ during deal(), settle_lane() and commit_one().
   bool deal(std::span<Lane> lanes);
   void settle_lane(const Lane& lane, bool commits);
   bool commit_one(ManifestBlock& block, SlotId slot, PartSizeId part_size, EntryRef* lease);
@@ -73,15 +78,15 @@ class WarmRestart {
   Blocks& blocks_;
   Copier& copier_;
   std::atomic<bool> pending_{false};
-  mutable std::mutex mutex_;  // Guards the members below, and is taken before any stripe's lock.
+  mutable std::mutex mutex_;  // Guards the members below. Take it before any block table lock.
   std::unique_ptr<Manifest> manifest_;
   std::optional<Manifest::Cursor> next_block_;
   std::vector<std::pair<Namespace*, ManifestNamespace>> namespaces_;
-  // Holds the slot of each block in the manifest, or kNoSlot if it could not be allocated.
+  // slots_[i] is the slot of the i-th block to restore, or kNoSlot if reserving that slot failed.
   std::vector<SlotId> slots_;
   size_t num_settled_ = 0;
-  // These sets hold the fingerprints of the blocks removed during the restart, and of the blocks
-  // that the previous process had pinned.
+  // `removed_` holds the hashes of the blocks that were removed during the restart. `pinned_` holds
+  // the hashes of the blocks that had a persistent pin before the restart.
   std::unordered_set<uint64_t> removed_, pinned_;
   std::unordered_map<SlotId, Hold> holds_;
 };

@@ -1,6 +1,6 @@
 // A session can watch a namespace for changes. For each such session, the Watches class collects
 // the keys of the blocks that were added, dropped or moved between tiers.
-// Threads: any. mutex_ may be taken while a stripe is locked.
+// Threads: any. A caller may hold a block table lock while taking mutex_.
 #pragma once
 
 #include <utility>
@@ -15,8 +15,8 @@ class Watches {
     bool resync = true;  // True if changes were lost, so that any key may have changed.
     std::vector<BlockKey> keys;
   };
-  // Watches a namespace for changes until the returned object is destroyed. Returns null if there
-  // are too many watchers. take(nullptr) is valid, and always asks for a full resync.
+  // Starts collecting a namespace's changed keys in the returned object. Destroy the object to
+  // stop. Returns null if the namespace has too many watchers.
   std::shared_ptr<Changes> begin(const Namespace& space) {
     auto changes = std::make_shared<Changes>();
     const std::lock_guard lock(mutex_);
@@ -27,6 +27,8 @@ class Watches {
     space.watched.store(true);
     return changes;
   }
+  // Returns the changes since the last call. For a null `changes`, reports that any key may have
+  // changed.
   Changes take(Changes* changes) {
     const std::lock_guard lock(mutex_);
     return changes == nullptr ? Changes{} : std::exchange(*changes, {false, {}});

@@ -6,11 +6,11 @@ namespace kvstore {
 namespace {
 
 constexpr size_t kGhostsPerBlock = 5, kGhostsMin = 32768;
-// A class of prompts needs this many samples before its own reuse rate is trusted. Until then, the
-// estimate comes mostly from similar classes.
+// The policy learns a reuse rate for each group of similar prompts. Until a group has seen this
+// many prompts, its rate is estimated mostly from related groups.
 constexpr double kPriorTurns = 4;
-// The reuse statistics decay with a half-life of at least this many prompts. A larger cache uses
-// the number of prompts that it holds.
+// Old reuse statistics lose half their weight after this many prompts. If the cache holds more
+// prompts than this, that larger number is the half-life.
 constexpr double kHalfLifeTurns = 2000;
 constexpr size_t kTurnsPerTraining = 64, kEvictionsPerTraining = 1024;
 // A prefix with at least this many different continuations, such as a system prompt, counts as
@@ -20,8 +20,8 @@ constexpr ReuseModel::Class kSharedClass = ReuseModel::kClasses - 2;
 
 }  // namespace
 
-// Batches the calls to ReuseModel::end_wait(). Adjacent blocks of a prompt usually have the same
-// class and last-access time, so one call covers them all.
+// This class tells the ReuseModel how long blocks were idle before an access. Adjacent blocks of a
+// prompt usually have the same history, so they are reported together in one call.
 class AdaptivePolicy::Waits {
  public:
   Waits(ReuseModel& model, Ticks now) : model_(model), now_(now) {}
@@ -150,7 +150,8 @@ void AdaptivePolicy::use(std::span<Link> chain, size_t skip, Share share, Ticks 
   if (!goes_on && ++new_turns_ >= kTurnsPerTraining) train();
 }
 
-// Classifies the prompt's blocks, and starts measuring the time until their next access.
+// Adds the prompt's blocks to the prefix tree, and starts measuring the time until their next
+// access.
 void AdaptivePolicy::begin_waits(std::span<const Link> chain, Share share, const Turn& turn) {
   // Build the prefix tree's links first, from the last block backwards. Otherwise an inner block
   // would briefly look like a leaf, and be queued for eviction.
@@ -214,8 +215,8 @@ void AdaptivePolicy::release(BlockId id, uint64_t put) {
 
 // ---- victim selection ---------------------------------------------------------------------------
 
-// Recent puts protect their whole prompts from eviction, which may leave no victim at all. In that
-// case the oldest puts lose their protection early.
+// Returns the next block to evict. Recent puts protect blocks from eviction, which may leave no
+// candidate at all. In that case the oldest puts lose their protection early.
 std::optional<AdaptivePolicy::BlockId> AdaptivePolicy::victim(Share share) {
   if (!std::exchange(evicting_, true) || new_evictions_ > kEvictionsPerTraining) train();
   if (const auto [since, id] = shares_[share].rest; id != kNoBlock && blocks_[id].is_leaf() &&

@@ -1,10 +1,10 @@
-// AdaptivePolicy chooses eviction victims by learned hit density: the hits that a block is expected
-// to get per unit of time in the cache (reuse_model.h). Plan (plan.h) feeds it prompts and acts on
-// its choices.
+// AdaptivePolicy learns from past prompts which blocks are likely to be reused (reuse_model.h). It
+// evicts the block with the fewest expected hits per unit of time in the cache. The Plan class
+// (plan.h) feeds it prompts and acts on its choices.
 //
-// The blocks form prefix trees, and the victim is the leaf with the lowest hit density. To save
-// time, only the oldest and the newest leaf of each class are compared. New blocks are protected
-// only for a short grace period (grace.h).
+// The blocks form prefix trees, and only a leaf can be evicted. Comparing all leaves would be slow.
+// So the policy groups leaves from similar prompts, and compares only the oldest and the newest of
+// each group. New blocks are safe from eviction for a short time (grace.h).
 //
 // With sliding-window attention or recurrent state, a prompt is useless without its last blocks.
 // Once those are evicted, the rest of that prompt is evicted next.
@@ -35,38 +35,39 @@ class AdaptivePolicy {
   struct Link {
     BlockId id = kNoBlock;
     uint64_t name = 0;  // The name is a hash of the block's key.
-    // These are outputs of use(). `was_kept` is true if the policy already retained the block, and
-    // `since` is its previous access time.
+    // use() fills in these two fields. `was_kept` is true if the block was already in the policy's
+    // simulated cache. `since` is the block's previous access time, if known.
     bool was_kept = false;
     std::optional<Ticks> since{};
   };
 
-  // Records an access to a prompt's blocks. If an earlier call ended after the first `skip` blocks,
-  // both calls count as one prompt.
+  // Records an access to a prompt's blocks. A long prompt may take several calls, each with a
+  // longer `chain`. `skip` is then the length of the previous call's `chain`.
   // REQUIRES: `now` is later than in the previous call, and no block appears twice in `chain`.
   void use(std::span<Link> chain, size_t skip, Share share, Ticks now, bool needs_tail);
-  // Adds a block as a child of `parent`, and returns the parent's access time. If the parent has
-  // been evicted, the child is useless and is evicted at once.
-  // REQUIRES: the parent was used before, and the new block is not retained yet.
+  // Appends a block to the prompt that ends at `parent`, and returns the parent's access time. If
+  // the parent has been evicted, the new block is useless and is evicted too.
+  // REQUIRES: the policy has seen `parent` before, and keeps(link.id) is false.
   Ticks extend(BlockId parent, const Link& link);
   void move(BlockId id, Share share);
 
   std::optional<BlockId> victim(Share share);
-  void evict(BlockId id, uint64_t name);  // REQUIRES: the block is a leaf.
+  void evict(BlockId id, uint64_t name);  // REQUIRES: the block is a leaf of the prefix tree.
 
   bool keeps(BlockId id) const { return id < blocks_.size() && blocks_[id].kept; }
   Share share_of(BlockId id) const { return blocks_[id].share; }
   Ticks last_use(BlockId id) const { return blocks_[id].since; }
   size_t size() const { return num_kept_; }
   size_t size(Share share) { return shares_[share].num_kept; }
-  // Sets the last-access time of the oldest block that an LRU cache would still hold.
+  // Tells the policy how far back an LRU cache would reach: `horizon` is the last-access time of
+  // that cache's oldest block.
   void set_horizon(Ticks horizon) { horizon_ = horizon; }
   Ticks oldest_use() const;  // Returns the earliest last-access time of any leaf block.
   std::string audit() const;
 
  private:
   using Class = ReuseModel::Class;
-  struct Block {  // A Block keeps its class and last-access time after it is evicted.
+  struct Block {  // Eviction does not reset a Block's last-access time or its ReuseModel class.
     Ticks since = 0;
     BlockId parent = kNoBlock;
     uint32_t num_children = 0;
@@ -77,16 +78,17 @@ class AdaptivePolicy {
   };
   using Leaves = std::set<std::pair<Ticks, BlockId>>;
   struct OfShare {
-    // Groups the evictable blocks by their ReuseModel class. A group may be empty.
+    // `leaves` groups the evictable blocks by the kind of prompt that last used them. A group may
+    // be empty.
     std::map<Class, Leaves> leaves;
     size_t num_kept = 0;
-    // Holds the access time and id of the next block in a prompt that is being evicted whole.
-    // Sliding-window models need this, because a truncated prompt gives them no hit.
+    // With sliding-window attention, evicting a prompt's last block makes the earlier blocks
+    // useless, so they are evicted next. `rest` is the access time and id of the next one to go.
     Leaves::value_type rest{0, kNoBlock};
   };
   struct Turn {
     uint64_t last_name = 0;
-    Ticks pause = 0;  // Measures the time since the conversation's previous turn.
+    Ticks pause = 0;  // `pause` is the time since the conversation's previous prompt.
     uint32_t seen = 0, added = 0;
     Class class_of() const;
   };
@@ -103,12 +105,13 @@ class AdaptivePolicy {
   void train();
   std::optional<BlockId> worst_leaf(Share share);
 
-  std::vector<Block> blocks_;  // The index is the BlockId.
+  std::vector<Block> blocks_;  // This vector is indexed by BlockId.
   std::map<Share, OfShare> shares_;
   // Recent prompts are indexed by the hash of their last block.
   std::vector<Turn> turns_ = std::vector<Turn>(4096);
   Grace grace_{0};
-  // Maps each block that a recent put protects from eviction to that put's sequence number.
+  // A put briefly protects blocks from eviction. protected_[id] is the sequence number of the
+  // latest put that protects block `id`.
   std::unordered_map<BlockId, uint64_t> protected_;
   Ghosts ghosts_;
   ReuseModel model_;

@@ -1,6 +1,6 @@
-// Ghosts remembers the class and last-access time of evicted blocks, in a fixed-size table with
-// eight bytes per block. A block is identified by its bucket and a 17-bit tag, so about one lookup
-// in 16,000 is a false positive.
+// Ghosts remembers evicted blocks: when each was last used, and by what kind of prompt. It is a
+// fixed-size hash table with eight bytes per block. An entry stores only 17 bits of the block's
+// hash, so about one lookup in 16,000 is a false positive.
 // Threads: one at a time.
 #pragma once
 

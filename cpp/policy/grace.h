@@ -1,14 +1,14 @@
 // Grace tracks the *grace period* in which a put's blocks are protected from eviction, so that a
 // client can read what it has just stored.
 //
-// A grace period starts when a put commits. It ends after three seconds, or once later puts have
-// written 1/32 of the pool. The most recent put always stays protected.
+// A put's blocks are safe from eviction for three seconds after the commit. The protection ends
+// sooner if later puts write 1/32 of the pool. The last put that wrote data always stays protected.
 //
-// A put also protects its prompt's cached prefix from eviction. This is capped at 1/16 of the pool,
-// so that one long prompt cannot push out everything else.
+// A put also protects the earlier blocks of its prompt from eviction. It protects at most 1/16 of
+// the pool this way, so that one long prompt cannot push out everything else.
 //
-// The caller attaches blocks to a put's sequence number with hold(), and gets a callback for each
-// block when the put's grace period ends.
+// The caller registers each protected block with hold(). Grace calls back when that block may be
+// evicted again.
 // Threads: one at a time. The class reads no clock; `batch` arguments are times in microseconds.
 #pragma once
 
@@ -28,11 +28,11 @@ class Grace {
   explicit Grace(uint64_t pool_size) : share_(pool_size / kPoolShare) {}
   void resize(uint64_t pool_size) { share_ = pool_size / kPoolShare; }
 
-  // Returns the number that the next committed put will have.
+  // Puts are numbered in commit order. Returns the sequence number of the next one.
   uint64_t next() const { return first_ + puts_.size() - 1; }
   bool covers(uint64_t put) const { return put == latest_ || (put >= first_ && put <= next()); }
-  // Attaches a block to a put. The caller gets a callback for the block when the put's grace period
-  // ends. REQUIRES: covers(put).
+  // Records that the given put protects a block from eviction. When the protection ends, the block
+  // is passed to the `release` callback. REQUIRES: covers(put).
   void hold(uint64_t put, EntryRef entry) {
     (put < first_ ? held_by_latest_ : puts_[put - first_].held).push_back(entry);
   }
@@ -44,7 +44,7 @@ class Grace {
       for (const EntryRef entry : std::exchange(held_by_latest_, {})) release(entry, latest_);
       latest_ = next();
     }
-    // Puts that wrote no data are merged into at most one record per second.
+    // A put that wrote data always adds an entry to `puts_`. Empty puts add at most one per second.
     if (Put& put = puts_.back(); size > 0 || batch >= put.batch + kSecond) {
       puts_.push_back({batch, 0, {}});
       put.batch = batch;
@@ -69,15 +69,15 @@ class Grace {
  private:
   static constexpr uint64_t kPoolShare = 32, kPrefixShare = 16, kSeconds = 3, kSecond = 1'000'000;
   struct Put {
-    // Holds the put's commit time. It is initialised to the previous put's commit time.
+    // `batch` is the commit time in microseconds. An uncommitted put has the previous put's time.
     uint64_t batch = 0;
-    uint64_t total = 0;  // Sums the sizes of all puts up to and including this one.
+    uint64_t total = 0;  // `total` is the combined size of this put and all earlier ones.
     std::vector<EntryRef> held;
   };
   uint64_t share_, first_ = 1, latest_ = 0, total_ = 0;
-  std::deque<Put> puts_ = std::deque<Put>(1);  // Element i is put number first_ + i.
-  // Holds the blocks of the most recent put, which stay protected from eviction until another put
-  // commits.
+  std::deque<Put> puts_ = std::deque<Put>(1);  // puts_[i] has the sequence number first_ + i.
+  // The newest put's blocks stay safe from eviction even after its time is up. They wait in this
+  // list until another put writes data.
   std::vector<EntryRef> held_by_latest_;
 };
 

@@ -19,14 +19,15 @@ class LruShadow {
       num_after_sweep_ = uses_.size();
     }
   }
-  void join(Ticks since) {  // Adds one block to the group that was last accessed at `since`.
+  void join(Ticks since) {  // Adds one block to the prompt that was last accessed at `since`.
     if (Use* const use = find(since)) {
       ++use->blocks;
       ++size_;
     }
   }
-  // Removes one block that was last accessed at `since`, and returns false if there is none. Call
-  // this in prompt order, so that the hits of a partly evicted prompt go to its first blocks.
+  // Simulates a lookup of a block that was last accessed at `since`. On a hit, removes the block
+  // and returns true. Look up a prompt's blocks in order: if 3 of its 8 blocks remain, the first 3
+  // calls are the hits.
   bool take(Ticks since) {
     Use* const use = find(since);
     if (use == nullptr || use->blocks == 0) return false;

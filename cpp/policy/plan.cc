@@ -3,11 +3,12 @@
 namespace kvstore {
 namespace {
 
-// The plan picks victims in advance for these fractions of DRAM and SSD, because its hints take
-// time to reach the nodes. The SSD needs more, since it frees whole regions at a time.
+// Eviction hints take time to reach the nodes. So 1/48 of DRAM and 1/16 of the SSD are marked for
+// eviction before the space is needed. The SSD needs more, because it frees space in large chunks.
 constexpr double kDramAhead = 1.0 / 48, kSsdAhead = 1.0 / 16;
-// If the nodes run out of victims, the plan picks more in advance, up to an extra kShortfallMax of
-// the cache. This margin decays over kShortfallFills turnovers of the cache.
+// Nodes can run out of blocks that are marked for eviction. More blocks are then marked in advance,
+// up to an extra 1/8 of the cache. This margin shrinks by about 1/4 each time the cache's contents
+// are replaced.
 constexpr double kShortfallMax = 1.0 / 8, kShortfallFills = 4;
 constexpr size_t kAwaitedVictimsMax = 1 << 17, kScrubbedAtOnce = 512;
 constexpr Nanos kRepeatWithin = 2 * kMillisecond, kSavedWithin = 30'000 * kMillisecond;
@@ -83,7 +84,7 @@ bool Plan::is_repeat(const BlockKey& end, Nanos time) {
 
 void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
                    bool needs_tail) {
-  // A single key is a standalone object rather than a prompt, so the plan ignores it.
+  // Ignore a lookup of a single key, because that is a standalone object and not a prompt.
   if (skip >= chain.size() || chain.size() < 2) return;
   if (is_repeat(chain.back(), time)) return;
   now_ = std::max(now_ + 1, static_cast<Ticks>(time / 1'000) >> kTickBits);
@@ -115,12 +116,12 @@ void Plan::matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, 
   classify(added, true);
 }
 
-// Compares this prompt's hits under the eviction plan with its hits under LRU. The plan's hits are
-// measured while it is the active policy, and simulated otherwise.
+// Counts this prompt's hits under the adaptive policy and under LRU, so that the better one can be
+// chosen. LRU is always simulated. The adaptive policy is simulated only while nodes use LRU.
 void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, bool needs_tail) {
   Share& own = shares_[share_of(tenant)];
-  // A tenant moves from the shared LRU simulation to its own when it reaches its quota. Its blocks
-  // may be in either one, so both are searched.
+  // Tenants normally share one simulated LRU cache, but a tenant at its quota gets its own. After a
+  // switch, the tenant's blocks may be in either cache, so search both.
   Share& other = shares_[share_of(tenant) == 0 && shares_.contains(tenant) ? tenant : 0];
   own.lru.trim(capacity_of(own));
   size_t plan_end = skip, lru_end = skip, never_seen = 0;
@@ -135,7 +136,7 @@ void Plan::count_hits(std::span<const Link> links, size_t skip, Tenant tenant, b
     if (depth == plan_end && in_plan) ++plan_end;
   }
   // With sliding-window attention or recurrent state, a cached prompt is useless without its last
-  // blocks. If those were evicted, count no hits at all.
+  // blocks. A policy that evicted those blocks gets no hits for this prompt.
   for (size_t* const end : {&plan_end, &lru_end}) {
     if (needs_tail && *end < links.size() && links[*end].since) *end = skip;
   }
@@ -184,13 +185,14 @@ std::optional<bool> Plan::moved(const BlockKey& key, bool arrived) {
   return retain;
 }
 
-// Records that the cache evicted a block. Losing a block that the plan wanted to keep means that
-// victims ran out, so the plan will pick more of them in advance.
+// Records that a block has left the cache. If it was meant to stay, its node probably ran out of
+// blocks marked for eviction. More blocks are then marked in advance.
 void Plan::note_loss(AdaptivePolicy::Share number, bool retain) {
   Share& share = shares_[number];
   const double block = 1 / static_cast<double>(share.num_held);
   share.shortfall *= 1 - block / kShortfallFills;
-  // Ignore losses caused by a prompt too long for the cache, since more victims would not help.
+  // A prompt that is too long for the cache also forces out blocks that were meant to stay. Marking
+  // more blocks for eviction would not help there, so the size check skips that case.
   if (retain && is_active() && policy_.size(number) <= share.num_held)
     share.shortfall = std::min(kShortfallMax, share.shortfall + block);
 }

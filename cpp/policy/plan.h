@@ -1,21 +1,21 @@
-// Plan is the adaptive policy's eviction plan: it decides which blocks a store should retain,
-// across all tiers and nodes. The leading master, a standalone node and the simulator all run this
-// class.
+// Plan decides in advance which blocks to keep and which to evict, across all tiers and nodes. It
+// is part of the adaptive eviction policy. It runs on the leading master, on a standalone node, and
+// in the simulator.
 //
-//   1. A client looks up a prompt. Its blocks are marked *retain*, even if not stored yet.
-//   2. When the retained blocks no longer fit, AdaptivePolicy marks a victim *evict first*.
-//   3. Nodes follow these hints only while the plan is *active*, that is, while it gets more hits
-//      than LRU (policy_selector.h).
+// Plan steers eviction by sending hints to the nodes. When a client looks up a prompt, its blocks
+// are marked *retain*, even before they are stored. When those blocks no longer fit, some are
+// marked *evict first*. Nodes follow the hints only while that gives more hits than LRU
+// (policy_selector.h).
 //
-// The plan estimates the cache's capacity by counting its stored blocks, so it need not know about
-// block sizes, ranks or replicas. It retains slightly fewer blocks than fit, so that victims are
-// ready in advance.
+// Plan estimates the cache's capacity as the number of stored blocks plus the free room. So it need
+// not know about block sizes, ranks or replicas. It keeps slightly fewer blocks than fit, so that
+// some are already marked for eviction when a node needs space.
 //
-// A tenant at its quota may evict only its own blocks, so it gets a separate partition of the
-// eviction plan, called a *share*.
+// A tenant at its quota may evict only its own blocks. Its evictions are therefore planned
+// separately, in a partition of the cache called a *share*.
 //
-// The plan is soft state: an error in it costs only hits. After a call throws bad_alloc the plan is
-// inconsistent, and its owner must create a new one.
+// A wrong eviction plan only lowers the hit rate. If a call throws bad_alloc, the Plan object is
+// left inconsistent and must be replaced.
 // Threads: one at a time. The class reads no clock; callers pass the time.
 #pragma once
 
@@ -29,8 +29,8 @@ namespace kvstore {
 
 class Plan {
  public:
-  // Store is the plan's interface to the cache. One key stands for all tensor-parallel shards of a
-  // block, and the block counts as stored only if all of them are present.
+  // Plan reaches the real cache through this interface. One key stands for all TP ranks' shards of
+  // a block. The block counts as stored only if every shard is present.
   class Store {
    public:
     virtual ~Store() = default;
@@ -42,29 +42,30 @@ class Plan {
   using Tenant = AdaptivePolicy::Share;  // Zero means no tenant.
   Plan(Store& store, uint64_t seed) : store_(store), seed_(seed) {}
 
-  // Records a prefix match by an engine that already has the first `skip` blocks. `needs_tail`
-  // means that a partial prefix gives no hit, as with sliding-window attention.
+  // Records that an engine looked up a prompt. The engine already has the first `skip` blocks. Set
+  // `needs_tail` if a cached prompt is useless without its last blocks, as with sliding-window
+  // attention.
   void matched(std::span<const BlockKey> chain, size_t skip, Tenant tenant, Nanos time,
                bool needs_tail = false);
-  // Records a put that appends blocks after keys[0]. Does nothing if the plan does not know
-  // keys[0].
+  // Records that a put appended blocks to a prompt. keys[0] is the block just before the new ones.
+  // The call is ignored if that block is unknown.
   void extended(std::span<const BlockKey> keys);
-  // Records that one rank's shard of a block was added to or dropped from DRAM or SSD. Returns true
-  // if the block should be retained, false if it should be evicted first, and nullopt if the plan
-  // does not track the block.
+  // Call this when a node stores or drops any TP rank's shard of a block. Returns the block's
+  // eviction hint: true to keep it, or false to evict it first. Returns nullopt for unknown blocks.
   std::optional<bool> moved(const BlockKey& key, bool arrived);
   void set_at_quota(std::set<Tenant> tenants) { at_quota_ = std::move(tenants); }
   bool is_at_quota(Tenant tenant) const { return at_quota_.contains(tenant); }
 
   struct Room {
-    uint64_t free_blocks = 0;  // The store can take this many more blocks before it must evict.
-    double ssd_share = 0;      // This fraction of the store's capacity is on SSD.
+    uint64_t free_blocks = 0;  // `free_blocks` is the number of blocks that still fit.
+    double ssd_share = 0;      // `ssd_share` is the SSD's fraction of the total capacity.
   };
   void set_room(const Room& room) { room_ = room; }
-  // Chooses one victim and marks it evict-first, if the plan retains more blocks than fit.
+  // Chooses one block, tells the nodes to evict it first, and returns its key. Returns nullopt if
+  // enough blocks are already chosen, or if none can be evicted.
   std::optional<BlockKey> evict_one();
-  // Checks, for the next batch of tracked blocks, whether they are still stored. This finds the
-  // blocks that were lost without notice, as when a node dies.
+  // Blocks can vanish without notice, for example when a node dies. Each call checks another batch
+  // of blocks to see whether they are still stored.
   void scrub();
 
   bool is_active() const { return selector_.is_active() && policy_.size() > 0; }
@@ -73,7 +74,8 @@ class Plan {
   Nanos oldest_use() const;
   std::string audit() const;
 
-  // Returns whether the key ends in a valid rank and world size. A user-made key may not.
+  // Returns whether the key names one TP rank's shard of a block. Such a key ends in a valid rank
+  // and world size, whereas a user-made key can end in any bytes.
   static bool is_shard(const BlockKey& key) {
     constexpr uint16_t kShardsMax = 256;
     return rank_of(key) < world_size_of(key) && world_size_of(key) <= kShardsMax;
@@ -83,8 +85,8 @@ class Plan {
   using BlockId = AdaptivePolicy::BlockId;
   using Link = AdaptivePolicy::Link;
   enum class State : uint8_t { kVacant, kAwaited, kHeld, kLost };
-  // The plan keeps a Record for each block that it wants retained, that is still stored, or that a
-  // client is expected to put.
+  // A Record tracks one block, starting when a prompt first includes it. The Record is freed once
+  // the block is both chosen for eviction and gone from the cache.
   struct Record {
     BlockKey key;  // The key of rank 0 represents all shards of the block.
     Tenant tenant = 0;
@@ -94,8 +96,8 @@ class Plan {
   struct Share {
     LruShadow lru;
     size_t num_held = 0;
-    // Holds the extra fraction of blocks to mark evict-first in advance. It grows whenever the
-    // nodes run out of marked blocks.
+    // Blocks are marked for eviction before the nodes need the space. `shortfall` is an extra
+    // fraction of the cache to mark. It grows whenever the nodes run out of marked blocks.
     double shortfall = 0;
   };
   static BlockKey first_shard(const BlockKey& key) {
@@ -120,16 +122,18 @@ class Plan {
   PolicySelector selector_;
   Room room_;
   std::unordered_map<uint64_t, BlockId> ids_;  // Maps a key's hash to its BlockId.
-  std::deque<Record> records_;                 // The index is the BlockId.
+  std::deque<Record> records_;                 // This deque is indexed by BlockId.
   std::vector<BlockId> vacant_;
-  // Lists the blocks that were chosen for eviction before they were stored, oldest first. Each
-  // entry includes the block's access time, so that outdated entries can be detected.
+  // A block can be chosen for eviction after its lookup but before its put. That put may never
+  // come, so such blocks are queued here and the oldest are forgotten. The saved access time shows
+  // whether a block has been looked up again since.
   std::deque<std::pair<BlockId, Ticks>> awaited_victims_;
   std::map<AdaptivePolicy::Share, Share> shares_{{0, {}}};
   std::set<Tenant> at_quota_;
-  AdaptivePolicy::Share last_share_ = 0;  // The previous victim came from this partition.
-  // Holds, for each recent prompt, the hash of its last block and the time of its lookup.
-  // is_repeat() uses this as a hash table in which a collision overwrites the older entry.
+  // evict_one() resumes its search at `last_share_`, the cache partition that it tried last.
+  AdaptivePolicy::Share last_share_ = 0;
+  // `ends_` is a small hash table for detecting repeated lookups of a prompt. It maps the hash of
+  // the prompt's last block to the time of the lookup. A collision overwrites the older entry.
   std::vector<std::pair<uint64_t, Nanos>> ends_ = decltype(ends_)(1024);
   Ticks now_ = 0;
   size_t scrubbed_ = 0;
