@@ -215,7 +215,9 @@ Io Fabric::read(const std::string& address, std::span<const Copy> copies, const 
   bool used_before = false;
   const Io ended = read_once(address, copies, wait, &used_before);
   if (ended != Io::kLost || !used_before) return ended;
-  {  // An idle connection may have died unnoticed, so retry once on a new one.
+  // The read failed on a reused connection, which may have died while it was idle. Try once more on
+  // a new connection.
+  {
     const auto lock = turn();
     for (const auto& connection : connections_)
       connection->lost |= !connection->reads && connection->address == address;
@@ -245,10 +247,9 @@ Io Fabric::pause(std::unique_lock<std::mutex>& lock, bool idle, const Deadline& 
   return ended;
 }
 
-// Performs one-sided reads. The NIC must not write to a target after this function returns:
-//   1. The deadline passes while reads are in flight, so no more are posted.
-//   2. If they take longer than rdma_finish, the endpoint is closed.
-//   3. The function returns only after UCX has completed or failed each read.
+// Performs one-sided RDMA reads. The NIC must not write to the caller's buffers after this function
+// returns. So even after a timeout, the function waits until UCX has completed or failed every read
+// in flight.
 Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                         std::span<const Copy> copies, const Deadline& wait) {
   Reading reading{connection};
@@ -259,8 +260,8 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     if (reading.posted == 0 && (copies.empty() || ended != Io::kDone)) break;
     if (moved == 0 && monotonic_now() > until) break;
     if (moved > 0) moved_at = monotonic_now();
-    // Back off, because connecting or detecting a dead peer takes seconds, and many threads may be
-    // polling here.
+    // Nothing has arrived for a while, so poll less often. UCX can take seconds to connect or to
+    // detect a dead peer, and many threads may be polling here.
     if (const Nanos silent = monotonic_now() - moved_at; silent > kSilent) {
       lock.unlock();
       std::this_thread::sleep_for(std::chrono::nanoseconds(std::min(silent / 16, kSilent)));
@@ -269,6 +270,8 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
     const Io over = pause(lock, moved == 0, wait);
     if (ended != Io::kDone || over == Io::kDone) continue;
     ended = over;
+    // The caller has given up, so start no more reads. Give the reads in flight a little longer to
+    // finish before the connection is closed by force.
     until = monotonic_now() + timing.network.rdma_finish;
   }
   if (!connection.lost && reading.posted == 0) return copies.empty() ? Io::kDone : ended;
@@ -277,10 +280,7 @@ Io Fabric::read_by_lane(std::unique_lock<std::mutex>& lock, UcxConnection& conne
   return ended == Io::kDone ? Io::kLost : ended;
 }
 
-// Emulates reads with messages. A late reply must not overwrite a target:
-//   1. ask() sends a numbered request, and records the targets in `asked`.
-//   2. The call times out, clears `asked` and returns.
-//   3. The peer's reply arrives, and take_answer() drops it because it has no target.
+// Reads the peer's memory without RDMA, by sending requests and waiting for the replies.
 Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& connection,
                             std::span<const Copy> copies, const Deadline& wait) {
   Io ended = Io::kDone;
@@ -291,6 +291,8 @@ Io Fabric::read_by_messages(std::unique_lock<std::mutex>& lock, UcxConnection& c
     if (connection.posted + connection.owed > 0 && !connection.lost)
       ended = pause(lock, moved == 0, wait);
   }
+  // After a timeout, a late reply must not overwrite the caller's buffers. Forget the buffers, so
+  // that take_answer() drops any such reply.
   connection.asked.clear();
   connection.awaited = 0;
   return ended;
@@ -357,8 +359,8 @@ size_t Fabric::ask(UcxConnection& connection, std::span<const Copy> copies) {
 struct Fabric::Answer {
   struct Header {
     uint32_t question;
-    // `range` says which of the requested byte ranges this reply carries. The value kInFlightMax
-    // signals an error: the peer asked for unregistered memory.
+    // A read request lists several byte ranges, and each gets its own reply. `range` is the index
+    // into that list. The special value kInFlightMax means "refused: the memory is not registered".
     uint32_t range;
   };
   Fabric& fabric;
@@ -413,8 +415,8 @@ int8_t Fabric::take_answer(void* of, const void* header, size_t header_bytes, vo
   if (whole && about.range < connection.asked.size() &&
       connection.asked[about.range].bytes == bytes) {
     std::memcpy(connection.asked[about.range].target, data, bytes);
-    // Mark the range as received by giving it an impossible length, so that a duplicate reply is
-    // rejected.
+    // This buffer is now filled. Set its expected length to an impossible value, so that a
+    // duplicate reply fails the length check above.
     connection.asked[about.range].bytes = UINT64_MAX;
     --connection.awaited;
   } else {

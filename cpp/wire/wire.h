@@ -5,8 +5,8 @@
 // the header. Numbers are little-endian. Every list and string has a maximum length. A message that
 // exceeds one, is truncated or has trailing bytes is invalid.
 //
-// A new wire version may only add message types and append fields. A message lists its appended
-// fields in fields2() to fields5().
+// A new wire version may only add message types and append fields. For example, a message's
+// fields3() method lists the fields that version 3 appended.
 #pragma once
 
 #include <array>
@@ -40,7 +40,7 @@ enum class Type : uint16_t {
   kChallenge,
   kProof,
   kWelcome,
-  kRefusal,  // A Refusal may replace any reply, and its sender then closes the connection.
+  kRefusal,  // A server may answer any request with a Refusal. It then closes the connection.
   kMatch,
   kMatched,
   kExists,
@@ -181,10 +181,10 @@ struct Hello {
   // so on). Its SHA-256 identifies the namespace.
   std::string record;
   uint64_t part_bytes = 0;
-  // `digest` is the namespace's id. The server normally computes it, but cannot if the namespace
-  // has a secret salt, so the client then sends it. The field requires version_min >= 2.
+  // `digest` is the hash that identifies the namespace. The server normally computes it. If the
+  // hash includes a secret salt, the client computes it instead, so that the salt is never sent.
   std::string digest{};
-  // `tenant` is the tenant whose token the client uses, if any. It needs version_min >= 2.
+  // A client that authenticates with a tenant's token names the tenant here.
   std::string tenant{};
   void fields(auto& c) {
     c(version_min)(version_max)(data)(wants_memory)(nonce)(session)(epoch)(record)(part_bytes);
@@ -245,7 +245,7 @@ enum class Why : uint8_t {
   kProtocol,   // The message was malformed or unexpected.
   kVersion,    // The peers have no wire version in common.
   kToken,      // The token proof is wrong.
-  kNamespace,  // The namespace record is invalid, or the node has too many namespaces.
+  kNamespace,  // The client's namespace is invalid, or the node has too many namespaces.
   kSession,    // The session does not exist.
   kTooMany,    // A limit on connections, leases or requests was reached.
   kStopping,

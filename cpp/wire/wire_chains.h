@@ -12,15 +12,17 @@ namespace kvstore::wire {
 // instead of the prefix's keys. It also marks the blocks as recently used.
 struct Chain {
   static constexpr Type kType = Type::kChain;
-  // `after` is the id of a registered prefix to which `keys` is appended, or zero to start a new
-  // prefix.
+  // To extend a prefix that it sent earlier, the client puts that prefix's id in `after`. Zero
+  // starts a new prefix.
   uint64_t after = 0;
   std::vector<BlockKey> keys{};
-  std::vector<uint16_t> depths{};  // Each entry is the position of that key's block in its prompt.
-  // If true, the client is storing these blocks now. If false, they only precede the stored blocks
-  // in the prompt.
+  std::vector<uint16_t> depths{};  // depths[i] is the position of block keys[i] in the prompt.
+  // If true, the keys are the blocks that the client is storing now. If false, they are the earlier
+  // blocks of the same prompt.
   bool used = false;
-  uint8_t replicas = 1;  // `replicas` and `hands_over` mean the same as in Reserve.
+  uint8_t replicas = 1;  // `replicas` is the number of copies that the client wants of each block.
+  // If true, the client is a prefill engine. The node should keep the blocks until a decode engine
+  // reads them.
   bool hands_over = false;
   void fields(auto& c) {
     c(after).list(keys).list(depths, kBatchBlocksMax)(used)(replicas)(hands_over);
@@ -31,7 +33,8 @@ struct Chained {
   // If false, the node no longer recognises the prefix id, so the client must send the prefix's
   // keys again.
   bool known = false;
-  std::vector<uint8_t> held{};  // Each entry is 1 if the node holds that key's block, or else 0.
+  // `held` has one entry per requested key: 1 if the node holds the block, and 0 otherwise.
+  std::vector<uint8_t> held{};
   void fields(auto& c) { c(known).list(held, kBatchBlocksMax); }
 };
 
@@ -39,15 +42,18 @@ struct Chained {
 
 inline constexpr uint32_t kGroupsMax = 1024, kSizesMax = 8;
 
-// This struct tells the server how to derive one KV group's block keys from the prompt's keys.
-//
-// To derive a KV group's keys, the server takes every `step`th key of the prompt and XORs it with
-// `mask`. It then writes the rank and TP size into the key's last bytes.
+// Each KV cache group has its own block keys, but the client sends only one list of keys per
+// prompt. A `Group` tells the server how to compute one group's keys from that list.
 struct Group {
+  // The server XORs each key with `mask`, so that different KV groups get different keys. It then
+  // writes the TP rank and TP size into the key's last bytes.
   BlockKey mask{};
+  // `step` is this KV group's block size, as a multiple of the base block size. For example, with a
+  // step of 4 the group uses every fourth key of the prompt.
   uint32_t step = 1;
-  // The first KV group determines the matched prefix. This group then looks up only the last
-  // `reach` keys of that prefix, or all of them if `reach` is zero.
+  // The server first finds the cached prefix in groups[0]. A later group with a sliding window
+  // needs only the end of that prefix, so the server checks just the last `reach` keys. Zero means
+  // no limit.
   uint32_t reach = 0;
   // The server looks for blocks stored at each of these tensor-parallel sizes, in order.
   std::vector<uint16_t> sizes{};
@@ -56,11 +62,11 @@ struct Group {
   uint32_t window = 0;
   void fields(auto& c) { c(mask)(step)(reach).list(sizes, kSizesMax)(window); }
 };
-// This struct holds the lookup result for one KV group. Each entry is the tensor-parallel size at
-// which that block is cached, or zero on a miss.
+// `Writers` is the lookup result for one KV group. For each block, it gives the TP size of the
+// engine that stored the block, or zero for a miss.
 struct Writers {
-  // A block counts as cached only if the shards of all ranks are present. If it is cached at
-  // several TP sizes, the one listed first in the request is returned.
+  // A block counts as a hit only if every TP rank has stored its share. If the block is stored at
+  // several TP sizes, the server returns the size that the request lists first.
   std::vector<uint16_t> sizes;
   void fields(auto& c) { c.list(sizes, kBatchBlocksMax); }
 };
@@ -69,9 +75,11 @@ struct MatchGroups {
   static constexpr Type kType = Type::kMatchGroups;
   std::vector<BlockKey> keys;
   std::vector<Group> groups;
-  // If true, the first KV group's hits and misses are added to the hit statistics.
+  // If true, this lookup counts in the hit statistics. Only the blocks of groups[0] are counted.
   bool counted = false;
-  bool gaps = false;  // If true, the lookup in the first KV group continues past missing blocks.
+  // The matched prefix normally ends at the first missing block. If `gaps` is true, it extends to
+  // the last cached block of groups[0].
+  bool gaps = false;
   uint32_t block_tokens = 0;
   void fields(auto& c) { c.list(keys).list(groups, kGroupsMax, 44)(counted)(gaps)(block_tokens); }
 };

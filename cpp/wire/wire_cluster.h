@@ -28,7 +28,7 @@ struct NodeCounts {
   uint64_t blocks = 0;
   uint64_t requested = 0;  // `requested` is the number of blocks looked up since the node started.
   uint64_t hits = 0;
-  uint64_t disk_bytes = 0;  // The blocks on the SSD tier total this many bytes.
+  uint64_t disk_bytes = 0;  // `disk_bytes` is the total size of the node's blocks on SSD.
   uint64_t disk_id = 0;  // The SSD tier's id survives restarts. Zero means that there is no tier.
   bool disk_on = false;
   void fields(auto& c) { c(used_bytes)(blocks)(requested)(hits)(disk_bytes)(disk_id)(disk_on); }
@@ -62,33 +62,37 @@ struct ClusterNode {
 struct Locate {
   static constexpr Type kType = Type::kLocate;
   std::vector<BlockKey> keys;
-  bool run = true;           // If true, the lookup stops at the first missing block.
-  bool counted = false;      // If true, the lookup counts as a prefix match in the hit statistics.
-  uint64_t map_version = 0;  // This is the version of the node list that the client has cached.
+  bool run = true;       // If true, the lookup stops at the first missing block.
+  bool counted = false;  // If true, the lookup counts as a prefix match in the hit statistics.
+  // `map_version` is the version of the client's cached node list. If it is outdated, the master
+  // sends a new list.
+  uint64_t map_version = 0;
   void fields(auto& c) { c.list(keys)(run)(counted)(map_version); }
   // If true, the reply includes each node's NodeState even if the client's node list is up to date.
   bool wants_states = false;
   void fields2(auto& c) { c(wants_states); }
   std::vector<uint32_t> slow{};  // The caller avoids these nodes because they are slow.
-  // These fields are used only for the hit statistics. `block_tokens` is the number of tokens per
-  // block. At most `held_max` blocks count as hits, because a block is useless if another rank
-  // lacks it.
+  // Both fields are only for the hit statistics. `block_tokens` is the number of tokens per block.
+  // `held_max` caps the number of hits. For example, if another TP rank has stored only 5 of the
+  // prompt's blocks, at most 5 count as hits.
   uint32_t block_tokens = 0, held_max = UINT32_MAX;
-  // `head` holds the prompt's leading keys, which the client does not need looked up. They let the
-  // eviction policy see the whole prompt, and are sent only if the `counted` flag is set.
+  // A prefix match may skip the start of a prompt, but the master's eviction policy needs to see
+  // the whole prompt. The client therefore sends the skipped keys in `head`.
   std::vector<BlockKey> head{};
   void fields3(auto& c) { c.list(slow, kNodesMax)(block_tokens)(held_max).list(head); }
   // The client asks for the complete list of the cluster's nodes, because it is about to remove or
   // overwrite blocks on all of them.
   bool wants_membership = false;
-  // `groups` lists the KV cache groups to match, as in a MatchGroups request. A request with groups
-  // must set both the `run` and `counted` flags, or neither.
+  // `groups` lists the model's KV cache groups, so that one request can look up the prompt in all
+  // of them.
   std::vector<Group> groups{};
   bool gaps = false;
-  // `rank` is the caller's tensor-parallel rank. If `groups` is set, the reply says where this
-  // rank's blocks of the first KV group are stored.
+  // `rank` is the client's TP rank. A prefix match checks the blocks of all ranks, but returns
+  // locations only for this rank's blocks in groups[0].
   uint16_t rank = 0;
-  std::vector<uint32_t> without{};  // The match ignores these nodes, which the caller cannot reach.
+  // `without` lists the nodes that the client cannot reach. The master ignores their blocks when it
+  // looks up the KV groups.
+  std::vector<uint32_t> without{};
   void fields4(auto& c) {
     c(wants_membership).list(groups, kGroupsMax, 44)(gaps)(rank).list(without, kNodesMax);
   }
@@ -97,7 +101,9 @@ struct HeldRun {
   uint32_t blocks = 0;
   // `nodes` lists the nodes that hold this whole range of blocks.
   std::vector<uint32_t> nodes;
-  uint32_t on_disk = 0;  // The last `on_disk` entries of `nodes` hold the blocks on SSD.
+  // `on_disk` is the number of nodes that hold these blocks on SSD instead of in DRAM. Those nodes
+  // come last in `nodes`.
+  uint32_t on_disk = 0;
   void fields(auto& c) { c(blocks).list(nodes, kNodesMax)(on_disk); }
 };
 // The `Located` reply says which nodes hold the requested blocks. It includes the cluster's node
@@ -113,45 +119,49 @@ struct Located {
   void fields(auto& c) {
     c.list(runs, kBatchBlocksMax, 12)(map_version).list(nodes, kNodesMax, 78)(settled);
   }
-  std::vector<NodeState> states{};  // `states` has one entry per node, or is empty.
+  // `states` describes each node's current state, such as its load. The master sends it on request,
+  // and with every new node list.
+  std::vector<NodeState> states{};
   bool behind = false;  // If true, another master can reach more nodes than this master can.
   void fields2(auto& c) { c.list(states, kNodesMax, 91)(behind); }
   void fields3(auto& c) {
     for (NodeState& state : states) c(state.load.spare_bytes);
     for (ClusterNode& node : nodes) node.fields3(c);
   }
-  // This is a hash of the cluster's membership. Masters that agree on the membership send the same
-  // value.
+  // `member_records` is a hash of the cluster's node list. Masters with the same list send the same
+  // hash.
   uint64_t member_records = 0;
-  // If true, some nodes are down but may return with their blocks. A client that removes blocks
-  // must then also send a Defer request, so that those nodes remove them later.
+  // If true, some nodes are down but may return with their blocks. A client that removes a block
+  // must ask the master to tell those nodes later.
   bool any_forgotten = false;
-  // If true, clients can rely on the node list, because the master has loaded it from persistent
-  // storage. This also requires wire version 4 or later on all nodes.
+  // If true, the master loaded its node list from persistent storage, so no node is missing from
+  // the list. The flag stays false while any node is older than wire version 4.
   bool durable = false;
-  // The next three fields are set only if the request had the wants_membership flag.
+  // The master fills in `complete_in`, `forgotten` and `quiet` only if the client asks for them
+  // with Locate::wants_membership.
   //
-  // `complete_in` is the time left for nodes to join this master. Until it is zero, the node list
-  // may be incomplete.
+  // A master that has just started may not know all the nodes yet. `complete_in` is how much longer
+  // it waits for them to join. Zero means that its node list is complete.
   Nanos complete_in = 0;
-  // This field lists the ids (epochs) of nodes that are down but may return with blocks of this
-  // namespace.
+  // `forgotten` holds the ids (epochs) of offline nodes. They are no longer in the node list, but
+  // they may come back with blocks of the client's namespace.
   std::vector<uint64_t> forgotten{};
-  // If true, the client can trust a miss, because the master sees every node's blocks and no block
-  // is in transit between nodes.
+  // If true, all nodes are healthy, none has an SSD, and no block is waiting to move between nodes.
+  // The client may then assume that the master's index lists every stored block.
   bool quiet = false;
-  // The next two fields hold the result of a prefix match across KV groups. They are empty while
-  // the master's index is incomplete.
+  // For each requested KV group, `writers` says which blocks are cached, and at which TP size. It
+  // is empty while the master is still building its index.
   std::vector<Writers> writers{};
   std::vector<uint32_t> holders{};  // `holders` lists the nodes that hold the matched blocks.
-  uint32_t hits = 0;                // The master counted this many hits for the request.
+  // `hits` is the number of block hits that this lookup added to the master's statistics.
+  uint32_t hits = 0;
   void fields4(auto& c) {
     for (ClusterNode& node : nodes) node.fields4(c);
     c(member_records)(any_forgotten)(durable)(complete_in).list(forgotten, kNodesMax)(quiet);
     c.list(writers, kGroupsMax, 4).list(holders, kNodesMax)(hits);
   }
-  // If true, the master persists the block removals that a node misses while it is down, and
-  // replays them when the node rejoins.
+  // If true, the master can persist a "remove these blocks" request for a node that is down. The
+  // node receives the request when it rejoins.
   bool stores_removals = false;
   void fields5(auto& c) {
     for (ClusterNode& node : nodes) c(node.fenced);
@@ -163,19 +173,21 @@ using Nodes = Bare<Type::kNodes>;
 struct NodesAre {
   static constexpr Type kType = Type::kNodesAre;
   std::vector<ClusterNode> nodes;
-  uint64_t keys = 0;  // The master's index contains this many keys.
+  uint64_t keys = 0;  // `keys` is the number of block keys in the master's index.
   uint64_t index_bytes = 0;
-  uint64_t requested = 0;  // Prefix matches have asked for this many blocks.
+  // `requested` is the number of blocks that clients have looked up in prefix matches, summed over
+  // all masters.
+  uint64_t requested = 0;
   uint64_t hits = 0;
   void fields(auto& c) { c.list(nodes, kNodesMax, 78)(keys)(index_bytes)(requested)(hits); }
-  std::vector<NodeState> states{};  // There is one entry per node.
+  std::vector<NodeState> states{};  // states[i] is the state of nodes[i].
   void fields2(auto& c) { c.list(states, kNodesMax, 91); }
   std::vector<uint32_t> slow{};  // Clients have recently avoided these nodes as slow.
   // These nodes are restarting with their DRAM pool preserved, and the master still expects them
   // back.
   std::vector<uint32_t> restarting{};
-  // `map_version` is the version of the node list. An even number means that the list may be
-  // incomplete, as when the master has just started.
+  // `map_version` is the version of the node list. Its lowest bit is a flag: 0 means that the list
+  // may be incomplete, for example because the master has just started.
   uint64_t map_version = 1;
   void fields3(auto& c) {
     c.list(slow, kNodesMax).list(restarting, kNodesMax);
@@ -200,11 +212,12 @@ struct NamespaceVersion {
 
 // ---- removals for members that are away (wire 4) -----------------------------------------------
 
-// A `Defer` request asks the master to persist a block removal on behalf of nodes that are down.
-// Each listed node receives the removal when it rejoins.
+// When a client removes blocks, some nodes may be down. The client then sends `Defer` to the
+// master. The master saves the keys, and tells those nodes to remove the blocks when they rejoin.
 struct Defer {
   static constexpr Type kType = Type::kDefer;
-  // If true, the blocks are not removed, and only their persistent pins are released.
+  // If true, the nodes must unpin the blocks instead of removing them. This applies to pins that
+  // were made with keep=True.
   bool unpins = false;
   std::vector<BlockKey> keys;
   // Each node is identified by its epoch, the random id that it picks at startup.
@@ -213,22 +226,23 @@ struct Defer {
 };
 struct Deferred {
   static constexpr Type kType = Type::kDeferred;
-  std::string error;  // The error is empty if the master has persisted the deferred block removal.
-  // This is a hash of the cluster's current node list. If the list changed during a block removal,
-  // the client may have missed a node, so it repeats the removal.
+  // `error` says why the master could not save the client's request. It is empty on success.
+  std::string error;
+  // `member_records` is a hash of the current node list. A node may join while the client is
+  // removing blocks. The client then sees the hash change, and sends its request to that node too.
   uint64_t member_records = 0;
   void fields(auto& c) { c(error)(member_records); }
 };
 // A `Missed` entry tells a rejoining node which blocks were removed while it was down.
 struct Missed {
-  // These are special values of `digest` (since wire version 5). kEverything tells the node to drop
-  // all its blocks. kDisks tells it to drop only the blocks on SSD.
+  // The master can send one of these words in place of a namespace's id (since wire version 5).
+  // kEverything tells the node to drop all its blocks. kDisks tells it to drop only those on SSD.
   static constexpr const char *kEverything = "everything", *kDisks = "disks";
   uint64_t name = 0;
   std::string digest;  // The digest identifies the namespace.
   bool unpins = false;
-  // If true, the node must drop the whole namespace, because more blocks were removed than the
-  // master could record.
+  // If true, the node must remove (or unpin) every block of the namespace. The master sets this
+  // flag when its backlog of keys for an offline node grows too large.
   bool all = false;
   std::vector<BlockKey> keys;
   void fields(auto& c) { c(name)(digest, 32)(unpins)(all).list(keys); }
@@ -247,8 +261,8 @@ struct Join {
   std::vector<uint64_t> storage{};
   void fields4(auto& c) { c.list(storage, kStorageIdsMax); }
   std::vector<DiskHistory> disks{};
-  // The masters keep a persistent list of the cluster's nodes. `membership_id` is the id of the
-  // list that this node last belonged to.
+  // A rejoining node sends the cluster's id here, to say "I was in this cluster before". If the
+  // masters have forgotten the node by then, they make it drop its blocks, which may be stale.
   uint64_t membership_id = 0;
   std::string release{};  // The node runs this kvstore release, such as "0.5.0".
   void fields5(auto& c) { c.list(disks, kStorageIdsMax, 20)(membership_id)(release, 64); }
@@ -268,8 +282,8 @@ struct Joined {
   void fields4(auto& c) {
     c.list(paths, kPathsMax, 4, kAddressBytesMax).list(missed, kMissedMax, 18);
   }
-  // This field lists the joining node's disks that hold outdated data, such as an old snapshot. If
-  // it lists any, the master has refused the join.
+  // The master refuses a node whose disk is out of date, for example because the disk was restored
+  // from a snapshot. `outdated` holds the ids of such disks.
   std::vector<uint64_t> outdated{};
   // If set, the master has refused the join because another node already uses the same disk id.
   // `twin` is that node's address.
@@ -277,26 +291,29 @@ struct Joined {
   void fields5(auto& c) { c.list(outdated, kStorageIdsMax)(twin, kAddressBytesMax); }
 };
 
-// A StripeReport lists, in order, the changes to one stripe (partition) of a node's block table.
+// A node's block table is split by key into 64 parts, called stripes. A StripeReport lists the
+// changes to one of them, in order.
 struct StripeReport {
   uint32_t stripe = 0;
-  // A full resync of the block list may take several reports. These two flags mark the first and
-  // the last report.
+  // Sometimes a node resends its full list of blocks, which may take several reports. `begins`
+  // marks the first of those reports, and `ends` marks the last.
   bool begins = false;
   bool ends = false;
   StripeItems<BlockKey> keys;
-  StripeItems<uint8_t> held;  // Each entry is that key's TierKind: 0 gone, 1 DRAM or 2 SSD.
+  // held[i] says where the block keys[i] is now: 0 for gone, 1 for DRAM, 2 for SSD (see TierKind).
+  StripeItems<uint8_t> held;
   void fields(auto& c) { c(stripe)(begins)(ends).list(keys).list(held, kReportKeysMax); }
 };
-// Restart describes the progress of a warm restart, in which a node's pool outlives its process.
+// A node can restart without losing its cached blocks. `Restart` tells the master how far such a
+// restart has got.
 struct Restart {
-  // In its last report before a warm restart, a node asks the master to wait this many nanoseconds
-  // for the new process to join.
+  // A node that is about to restart with its DRAM preserved asks the master to wait for it.
+  // `away_for` is how long to wait, in nanoseconds.
   int64_t away_for = 0;
-  // If true, the node has had a warm restart, and is still reporting the blocks that it inherited
-  // from its previous process.
+  // If true, the node has restarted, and has not yet reported all the blocks that survived in DRAM
+  // or on SSD.
   bool restoring = false;
-  bool has_kept = false;  // If true, the node has taken over blocks from its previous process.
+  bool has_kept = false;  // If true, some of the node's blocks in DRAM survived the restart.
   void fields(auto& c) { c(away_for)(restoring)(has_kept); }
 };
 struct Report {
@@ -307,8 +324,8 @@ struct Report {
   std::vector<StripeReport> stripes;
   // `namespaces` lists the namespaces that are new or have a new version.
   std::vector<NamespaceVersion> namespaces;
-  // The node sends back the counter from the master's last reply, so that the master can skip the
-  // namespace updates that the node already has.
+  // The master numbers its changes to namespace versions. `updates_seen` is the last change that
+  // this node has received, so the master sends only later ones.
   uint64_t updates_seen = 0;
   void fields(auto& c) {
     c(node)(counts)(leaves).list(stripes, kStripes * 1024, 14);
@@ -319,19 +336,22 @@ struct Report {
   bool wants_quotas = false;
   std::vector<NamespaceUsage> usage{};  // Only namespaces whose usage has changed are listed.
   void fields2(auto& c) { c(state)(copies)(wants_quotas).list(usage, kNamespacesMax, 60); }
-  // The node sends all its token revocations whenever any of them has changed.
+  // The node sends its whole list of revoked access tokens whenever the list changes.
   std::vector<Revocation> revocations{};
-  // This is the version of the token revocation list that the node has applied.
+  // The master keeps a list of revoked access tokens. `revocations_seen` is the version of that
+  // list that the node last received.
   uint64_t revocations_seen = 0;
-  std::vector<MasterMatches> matches{};  // The node relays these hit statistics from other masters.
+  // `matches` holds the other masters' hit statistics. Masters do not connect to each other, so the
+  // node passes the statistics on.
+  std::vector<MasterMatches> matches{};
   Restart restart{};
   std::vector<EvictionRecord> eviction_records{};
   uint8_t policy = 0;
-  // These fields are the node's capacity and mean block size. They are zero unless the node uses
-  // the adaptive eviction policy.
+  // The master needs the node's DRAM capacity (`planned_bytes`) and mean block size to plan its
+  // evictions. Both are zero if the node is draining or does not use the adaptive eviction policy.
   uint64_t planned_bytes = 0, block_bytes = 0;
-  // `prompts` lists prompts that clients looked up on standby masters. The node relays them to the
-  // leader, whose eviction policy needs to see all traffic.
+  // The leading master plans evictions, so it must see every prompt that clients look up. Some
+  // lookups go to standby masters. The node forwards those prompts to the leader in this field.
   std::vector<Prompt> prompts{};
   void fields3(auto& c) {
     c.list(revocations, kTenantsMax, 8)(revocations_seen).list(matches, kRelayedMastersMax, 16);
@@ -340,11 +360,13 @@ struct Report {
     for (NamespaceUsage& use : usage) c(use.dram_evictions)(use.ssd_evictions);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  // The node acknowledges deferred block removals by their ids (Missed::name), once it has applied
-  // them durably.
+  // The master saves the remove requests that a node misses while it is down. `applied` holds the
+  // ids (Missed::name) of the requests that the node has now carried out durably.
   std::vector<uint64_t> applied{};
-  // The next two fields are copied from the last EvictionPlan that the node received.
+  // If true, the node currently evicts the blocks that the master's adaptive policy chooses.
   bool follows_plan = false;
+  // `gain_ppm` is the adaptive eviction policy's hit ratio minus LRU's, in parts per million. The
+  // node repeats the value that it last received from the leading master.
   int64_t gain_ppm = 0;
   void fields4(auto& c) {
     c.list(applied, kMissedMax)(follows_plan)(gain_ppm);
@@ -352,14 +374,15 @@ struct Report {
     copies.fields4(c);
     for (MasterMatches& of_master : matches) of_master.fields4(c);
   }
-  // `disks` holds the latest journal position of each of the node's disks.
+  // `disks` says how far the node has written each disk's journal. The master uses this later to
+  // recognise an old snapshot of a disk.
   std::vector<DiskHistory> disks{};
   bool stops = false;  // If true, the node has stopped serving, and this is its last report.
-  // A nonzero value means that some block deletions are not in the SSD journal yet. If the node
-  // restarts in this state, the master makes it empty its disks, so that deleted blocks cannot
-  // reappear (node/stale_mark.h).
+  // If the node's SSD journal falls behind, deleted blocks could reappear after a restart. The node
+  // then asks the master: "if I restart, make me wipe my disks". `stale_mark` is the id of that
+  // request, or zero for none (node/stale_mark.h).
   uint64_t stale_mark = 0;
-  // This is the number of SSD cache directories whose file system is full.
+  // `disks_full` is the number of SSD cache directories whose file system is full.
   uint32_t disks_full = 0;
   void fields5(auto& c) {
     c.list(disks, kStorageIdsMax, 20)(stops)(stale_mark)(disks_full);
@@ -374,21 +397,22 @@ struct Reported {
   uint64_t updates_seen = 0;
   void fields(auto& c) { c(known).list(namespaces, kNamespacesMax, 8)(updates_seen); }
   CopyInstructions copies{};
-  uint64_t term = 0;  // This is the latest leadership term that the master knows.
+  uint64_t term = 0;  // `term` is the latest leader election term that this master has seen.
   bool leads = true;  // If true, this master is the leader in `term`.
-  // If true, the master knows the current version of every namespace.
+  // Clearing a namespace raises its version number. If this flag is true, the master's version
+  // numbers are up to date, so it knows about every clear.
   bool knows_versions = true;
   bool has_quotas = false;  // If true, the `quotas` field is filled in.
   std::vector<Quota> quotas{};
-  uint64_t capacity_bytes = 0;  // The capacity is the sum over all nodes.
+  uint64_t capacity_bytes = 0;  // `capacity_bytes` is the total capacity of the cluster's nodes.
   void fields2(auto& c) {
     c(copies)(term)(leads)(knows_versions)(has_quotas)
         .list(quotas, kTenantsMax, 52)(capacity_bytes);
   }
-  // The master sends all token revocations, unless the node has already seen them.
+  // The master sends its whole list of revoked access tokens if the node's copy is out of date.
   std::vector<Revocation> revocations{};
-  // This is the version of the master's list of revoked tokens, or zero if the list is not loaded
-  // yet.
+  // `revocations_seen` is the version of the master's list of revoked access tokens. It is zero
+  // until the master has loaded the list.
   uint64_t revocations_seen = 0;
   MasterMatches matches{};  // The node relays these hit statistics to the other masters.
   EvictionPlan evictions{};
@@ -400,10 +424,11 @@ struct Reported {
     for (Order& order : copies.orders) c.list(order.paths, kPathsMax, 4, kAddressBytesMax);
     c.list(prompts, kPromptKeysMax, 5);
   }
-  // This is a hash of the cluster's membership, as in the `Located` reply.
+  // `member_records` is a hash of the cluster's node list. The node passes it on to clients, so
+  // that they can check their own lists while the masters are down.
   uint64_t member_records = 0;
-  // If true, the node has fully joined: the master has persisted its membership, and has sent every
-  // deletion that the node missed while it was down.
+  // If true, the node has fully joined. The master has saved it in the node list, and has told it
+  // which blocks were removed while it was down.
   bool recorded = false;
   std::vector<Missed> missed{};
   void fields4(auto& c) {
@@ -412,10 +437,11 @@ struct Reported {
     copies.fields4(c);
     matches.fields4(c);
   }
-  // `membership_id` identifies the masters' persistent node list. It is zero until this node has
-  // been added to the list.
+  // `membership_id` is the cluster's random id. The master sends zero until it has saved this node
+  // in the persistent node list.
   uint64_t membership_id = 0;
-  // The master sends back Report::stale_mark once it has durably marked the node's disks as stale.
+  // A node with a slow SSD journal asks the master: "if I restart, make me wipe my disks". Once the
+  // master has persisted that request, it sends the request's id back here.
   uint64_t stale_mark = 0;
   void fields5(auto& c) {
     c(membership_id)(stale_mark);

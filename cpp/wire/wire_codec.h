@@ -99,7 +99,7 @@ class Coder {
     }
     return *this;
   }
-  // Encodes or decodes an enum. Decoding fails unless the value is below `end`.
+  // Encodes or decodes an enum. The decoder rejects a value of `end` or more.
   template <class T>
     requires std::is_enum_v<T>
   Coder& operator()(T& value, std::underlying_type_t<T> end) {
@@ -248,7 +248,7 @@ std::vector<uint8_t> encode_wire5(const Message& message) {
   return writer.take();
 }
 
-// Returns nullopt unless `bytes` is exactly one valid message of this wire version.
+// Decodes one message. Returns nullopt if the input is invalid, truncated or has trailing bytes.
 template <class Message>
 std::optional<Message> decode(std::span<const uint8_t> bytes, uint16_t version) {
   Message message;
